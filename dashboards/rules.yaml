@@ -90,7 +90,7 @@ groups:
           description: '{{ $labels.instance }} keeps the last good policy: its file was changed to what cannot be read.'
           runbook_url: https://github.com/forebay/forebay/blob/main/dashboards/RUNBOOKS.md#forebaypolicystale
       - alert: ForebayQuotaNearlyUsedUp
-        expr: instance_quota_prefix:forebay_quota_used:ratio >= 0.8
+        expr: instance_quota_prefix:forebay_quota_used:ratio >= 0.8 unless on (instance, quota) forebay_quota_enforced == 0
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -98,7 +98,7 @@ groups:
           description: 'Quota {{ $labels.quota }} for {{ $labels.prefix }} ({{ $labels.resource }}) is used up to {{ $value | humanizePercentage }}.'
           runbook_url: https://github.com/forebay/forebay/blob/main/dashboards/RUNBOOKS.md#forebayquotanearlyusedup
       - alert: ForebayQuotaUsedUp
-        expr: instance_quota_prefix:forebay_quota_used:ratio >= 0.95
+        expr: instance_quota_prefix:forebay_quota_used:ratio >= 0.95 unless on (instance, quota) forebay_quota_enforced == 0
         for: 1m
         labels: {severity: critical}
         annotations:
@@ -106,7 +106,7 @@ groups:
           description: 'Quota {{ $labels.quota }} for {{ $labels.prefix }} ({{ $labels.resource }}) is used up to {{ $value | humanizePercentage }}: creates are about to be refused.'
           runbook_url: https://github.com/forebay/forebay/blob/main/dashboards/RUNBOOKS.md#forebayquotausedup
       - alert: ForebayQuotaFillsSoon
-        expr: predict_linear(forebay_quota_used[1h], 4 * 3600) / forebay_quota_hard > 1
+        expr: predict_linear(forebay_quota_used[1h], 4 * 3600) / forebay_quota_hard > 1 unless on (instance, quota) forebay_quota_enforced == 0
         for: 15m
         labels: {severity: warning}
         annotations:
@@ -141,7 +141,7 @@ groups:
           description: '{{ $labels.instance }} has been behind for {{ $value | humanizeDuration }}. Linearizable reads wait or are passed on; none is stale.'
           runbook_url: https://github.com/forebay/forebay/blob/main/dashboards/RUNBOOKS.md#forebaymirrorstale
       - alert: ForebayMirrorRebuilding
-        expr: sum without (reason) (increase(forebay_mirror_rebuilds_total[30m])) > 3
+        expr: sum without (reason) (increase(forebay_mirror_rebuilds_total{reason!="unreachable"}[30m])) > 3
         labels: {severity: warning}
         annotations:
           summary: A mirror is built anew again and again.

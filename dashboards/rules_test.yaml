@@ -307,3 +307,19 @@ tests:
               summary: The history is not compacted.
               description: 'm1 keeps 6M revisions. The database grows with every write until its quota.'
               runbook_url: https://github.com/forebay/forebay/blob/main/dashboards/RUNBOOKS.md#forebaynobodycompacts
+  # A quota in Shadow mode refuses nothing, and attempts to reach the upstream list nothing.
+  - interval: 1m
+    input_series:
+      - series: 'forebay_quota_used{instance="g1", job="forebay", quota="events", prefix="/registry/events/", resource="objects"}'
+        values: '2000x20'
+      - series: 'forebay_quota_hard{instance="g1", job="forebay", quota="events", prefix="/registry/events/", resource="objects"}'
+        values: '1000x20'
+      - series: 'forebay_quota_enforced{instance="g1", job="forebay", quota="events"}'
+        values: '0x20'
+      - series: 'forebay_mirror_rebuilds_total{instance="g1", job="forebay", reason="unreachable"}'
+        values: '0+5x20'
+    alert_rule_test:
+      - {eval_time: 20m, alertname: ForebayQuotaNearlyUsedUp}
+      - {eval_time: 20m, alertname: ForebayQuotaUsedUp}
+      - {eval_time: 20m, alertname: ForebayQuotaFillsSoon}
+      - {eval_time: 20m, alertname: ForebayMirrorRebuilding}

@@ -2,6 +2,7 @@
 
 use std::{
     pin::Pin,
+    sync::Arc,
     task::{Context, Poll},
 };
 
@@ -13,7 +14,10 @@ use tonic::{Code, Status};
 
 use crate::{
     grpc::{self, MessageScanner, PREFIX},
-    listener::{MemoryPermit, RequestBuffer, RequestMemory},
+    listener::{
+        MemoryPermit, RequestBuffer, RequestMemory,
+        upload_turns::{NARROW_WINDOW, UploadInProgress, UploadTurns, WIDE_WINDOW},
+    },
 };
 
 /// A response up to this length is sent in one piece.
@@ -59,6 +63,32 @@ pub struct Body {
 struct PartialMessage {
     message: MessageScanner,
     collected: RequestBuffer,
+    /// The turns of the connection, until the stream has asked for one.
+    turns: Option<Arc<UploadTurns>>,
+    upload: Option<UploadInProgress>,
+}
+
+impl PartialMessage {
+    /// Accounts for the next piece of `body`.
+    fn read(&mut self, data: &[u8], body: &BodyKind) -> Result<(), Status> {
+        let mut len = 0;
+        let received = self.message.read(data, |begun| len = PREFIX + begun);
+        if received <= data.len() {
+            // An earlier message has ended.
+            self.upload = None;
+        }
+        if received > 0
+            && len > NARROW_WINDOW as usize
+            && let BodyKind::Stream(stream) = body
+            && let Some(turns) = self.turns.take()
+            && let Some(window) = stream.hold_window()
+        {
+            let (turn, upload) = turns.take(window, len);
+            self.collected.keep_until_response(turn);
+            self.upload = Some(upload);
+        }
+        Ok(self.collected.set(received)?)
+    }
 }
 
 enum BodyKind {
@@ -100,13 +130,25 @@ impl Body {
 
     /// Marks the body of a gRPC request from the network. The received part of an incomplete message counts towards the
     /// memory limit, because its reader must keep it until the client sends the rest.
-    pub(crate) fn counting_partial_messages(self, memory: RequestMemory) -> Body {
+    pub(crate) fn counting_partial_messages(self, memory: &RequestMemory, turns: &Arc<UploadTurns>) -> Body {
         if let BodyKind::Ready { .. } = self.kind {
             return self;
         }
-        let partial_message =
-            PartialMessage { message: MessageScanner::default(), collected: RequestBuffer::new(memory) };
+        let partial_message = PartialMessage {
+            message: MessageScanner::default(),
+            collected: RequestBuffer::new(memory.clone()),
+            turns: Some(turns.clone()),
+            upload: None,
+        };
         Body { partial_message: Some(Box::new(partial_message)), ..self }
+    }
+
+    /// Marks the body of a request from the network that is not gRPC. It has no prefix with a length, so it takes no turn.
+    pub(crate) fn with_wide_window(self) -> Body {
+        if let BodyKind::Stream(stream) = &self.kind {
+            stream.widen_window((WIDE_WINDOW - NARROW_WINDOW) as usize);
+        }
+        self
     }
 
     /// The length of the data that is ready and has no memory permit.
@@ -252,12 +294,12 @@ impl http_body::Body for Body {
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         let Body { kind, meter, partial_message, .. } = &mut *self;
         let frame = std::task::ready!(kind.poll_frame(cx));
-        if let (Some(PartialMessage { message, collected }), Some(Ok(frame))) = (partial_message.as_deref_mut(), &frame)
+        if let (Some(partial), Some(Ok(frame))) = (partial_message.as_deref_mut(), &frame)
             && let Some(data) = frame.data_ref()
-            && collected.set(message.read(data, |_| {})).is_err()
+            && let Err(refusal) = partial.read(data, kind)
         {
             *partial_message = None;
-            return Poll::Ready(Some(Err(Status::from(forebay_proto::Error::TooManyRequests).into())));
+            return Poll::Ready(Some(Err(refusal.into())));
         }
         if let (Some(meter), Some(Ok(frame))) = (meter, &frame) {
             if let Some(data) = frame.data_ref() {

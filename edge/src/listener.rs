@@ -12,6 +12,7 @@ mod memory;
 mod ping_batcher;
 mod protocol_detection;
 mod request;
+pub(crate) mod upload_turns;
 
 use std::{
     io,

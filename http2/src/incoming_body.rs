@@ -87,6 +87,14 @@ impl IncomingBody {
         }
     }
 
+    /// Keeps the stream's window from opening until the result is dropped. What is read meanwhile still opens the
+    /// window of the connection, so other streams go on.
+    pub fn hold_window(&self) -> Option<HeldWindow> {
+        let BodyKind::Streaming(inbox) = &self.0 else { return None };
+        inbox.state.lock().is_window_held = true;
+        Some(HeldWindow(Arc::clone(inbox)))
+    }
+
     /// The used part of the stream's window: bytes that were not read, and bytes that were read since the window was
     /// last opened.
     pub fn window_used(&self) -> usize {
@@ -97,6 +105,24 @@ impl IncomingBody {
             }
             _ => 0,
         }
+    }
+}
+
+/// See [`IncomingBody::hold_window`].
+pub struct HeldWindow(Arc<Inbox>);
+
+impl HeldWindow {
+    /// Lets the window open again, and does the same as [`IncomingBody::widen_window`].
+    pub fn widen(self, by: usize) {
+        self.0.state.lock().widened += by;
+    }
+}
+
+impl Drop for HeldWindow {
+    fn drop(&mut self) {
+        let mut state = self.0.state.lock();
+        state.is_window_held = false;
+        state.stream.as_ref().inspect(|stream| stream.wake_by_ref());
     }
 }
 
@@ -184,6 +210,8 @@ struct InboxState {
     read: usize,
     /// Number of bytes by which the window has grown since it was last opened.
     widened: usize,
+    /// See [`IncomingBody::hold_window`].
+    is_window_held: bool,
     is_reader_gone: bool,
     reader: Option<Waker>,
     /// Wakes the stream's slot in its connection.
@@ -275,7 +303,7 @@ impl Inbox {
     /// The number of bytes by which the stream's window must be opened, if it is due.
     pub(crate) fn take_window_increment(&self) -> Option<usize> {
         let mut state = self.state.lock();
-        let is_due = state.read >= self.stream_step || state.widened > 0;
+        let is_due = !state.is_window_held && (state.read >= self.stream_step || state.widened > 0);
         is_due.then(|| std::mem::take(&mut state.read) + std::mem::take(&mut state.widened))
     }
 

@@ -21,7 +21,11 @@ mod wire;
 
 use std::sync::Arc;
 
-pub use self::{frame::Reason, hpack::path_and_query, incoming_body::IncomingBody};
+pub use self::{
+    frame::Reason,
+    hpack::path_and_query,
+    incoming_body::{HeldWindow, IncomingBody},
+};
 
 /// The first bytes that a client sends.
 pub const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";

@@ -28,6 +28,8 @@ pub struct Batch {
     pub changes: Box<[Change]>,
     /// Number of main revisions in the batch.
     revisions: u32,
+    /// The size of all changes as events, with their previous versions.
+    pub(crate) bytes: u32,
 }
 
 fn revisions(changes: &[Change]) -> usize {
@@ -43,7 +45,9 @@ impl Batch {
         assert!(!changes.is_empty(), "a batch is not empty");
         let ascends = changes.is_sorted_by(|a, b| a.version.revision() < b.version.revision());
         assert!(ascends, "the changes of a batch ascend by revision");
-        Batch { revisions: narrow(revisions(&changes)), changes: changes.into() }
+        let bytes =
+            u32::try_from(changes.iter().map(|change| change.event_len(true)).sum::<usize>()).unwrap_or(u32::MAX);
+        Batch { revisions: narrow(revisions(&changes)), bytes, changes: changes.into() }
     }
 
     /// The first main revision.

@@ -89,6 +89,8 @@ impl SharedKeyspace {
         let restored = std::mem::take(&mut *other.history.lock());
         let mut history = self.history.lock();
         *history = restored;
+        // The compaction comes first, because the new state lacks what lies before it.
+        self.set_compacted(self.compacted().max(other.compacted()));
         self.published.store(other.published.load_full());
         self.cold.release();
         self.hashes.lock().clear();
@@ -122,5 +124,29 @@ impl SharedKeyspace {
         let history = self.history.lock();
         let first = history.partition_point(|batch| batch.last() < from);
         history.range(first..).take_while(take).cloned().collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_restored_state_is_never_seen_without_its_compaction() {
+        let at = |revision, compacted| {
+            let published = PublishedState { tree: Tree::new(), revision, placeholders: Arc::default() };
+            SharedKeyspace::new(published, compacted, VecDeque::new())
+        };
+        let (shared, restored) = (at(2, -1), at(9, 8));
+        let compacted = std::thread::scope(|scope| {
+            // This lock stops the restore just after it has published the state.
+            let _hashes = shared.hashes.lock();
+            scope.spawn(|| shared.take_over(&restored));
+            while shared.revision() < 9 {
+                std::thread::yield_now();
+            }
+            shared.compacted()
+        });
+        assert_eq!(compacted, 8);
     }
 }

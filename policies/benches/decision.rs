@@ -94,7 +94,7 @@ fn main() {
         let request = request(step);
         let class = policy.classify(&request, &cost);
         let flow = policy.flow(class.rule, &request);
-        let entry = SeatRequest { level: class.level, flow, seats: 1, wait_max: Duration::from_secs(1) };
+        let entry = SeatRequest { level: class.level, flow, seats: 1, bytes: 0, wait_max: Duration::from_secs(1) };
         if let EnqueueOutcome::Admitted(ticket) = scheduler.enqueue(at(step), entry) {
             scheduler.finish(at(step), ticket);
         }
@@ -106,7 +106,7 @@ fn main() {
         let mut running: std::collections::VecDeque<_> = std::collections::VecDeque::new();
         move |step| {
             let (now, flow) = (at(step), u64::from(step).wrapping_mul(0x9e37_79b9_7f4a_7c15));
-            let entry = SeatRequest { level: class.level, flow, seats: 1, wait_max: Duration::from_secs(1) };
+            let entry = SeatRequest { level: class.level, flow, seats: 1, bytes: 0, wait_max: Duration::from_secs(1) };
             match busy.enqueue(now, entry) {
                 EnqueueOutcome::Admitted(ticket) => running.push_back(ticket),
                 EnqueueOutcome::Queued(_) => {}
@@ -138,7 +138,8 @@ fn main() {
         let charge = accounts.charge(now, &policy, &class, &request, &cost, Duration::ZERO);
         let ChargeDecision::Pass(_, receipt) = charge.verdict else { panic!("refused") };
         let flow = policy.flow(class.rule, &request);
-        let entry = SeatRequest { level: class.level, flow, seats: cost.seats, wait_max: Duration::from_secs(1) };
+        let entry =
+            SeatRequest { level: class.level, flow, seats: cost.seats, bytes: 0, wait_max: Duration::from_secs(1) };
         let EnqueueOutcome::Admitted(ticket) = scheduler.enqueue(now, entry) else { panic!("not admitted") };
         let settled = Cost::settle(&request, actual);
         scheduler.finish(now, ticket);

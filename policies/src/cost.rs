@@ -92,7 +92,7 @@ const UNKNOWN: ExpectedObjects = ExpectedObjects { objects: 1_000_000_000, objec
 const UNKNOWN_OBJECT_BYTES: u64 = 2_048;
 
 /// The most that a scanned object counts while the size of its range is unknown.
-const SCANNED_OBJECT_BYTES: u64 = 1_024;
+pub(crate) const SCANNED_OBJECT_BYTES: u64 = 1_024;
 
 /// The assumed size of a key without its value.
 const KEY_BYTES: u64 = 100;

@@ -87,6 +87,7 @@ impl Charge {
             shadow: [None; 2],
             load: 0,
             is_worst_case: false,
+            is_abandoned: false,
             occupies: Limit::Concurrency,
         };
         is_free.then_some(Charge { verdict: ChargeDecision::Pass(Duration::ZERO, receipt), shadow: None })
@@ -110,6 +111,7 @@ pub struct Receipt {
     shadow: ChargedAccounts,
     load: u64,
     is_worst_case: bool,
+    is_abandoned: bool,
     occupies: Limit,
 }
 
@@ -117,6 +119,11 @@ impl Receipt {
     /// Returns true if there is nothing to settle.
     pub fn is_free(&self) -> bool {
         [self.accounts, self.shadow] == [[None; 2]; 2]
+    }
+
+    /// Notes that the request got no complete response, so that its load is only an estimate.
+    pub fn abandon(&mut self) {
+        self.is_abandoned = true;
     }
 }
 
@@ -210,10 +217,13 @@ impl Accounts {
             _ => Limit::Concurrency,
         };
         let rule = policy.rule(class.rule);
-        self.record_demand(rule, 1, cost.load);
         let demand = ChargeRequest { now, request, cost, occupies, wait_max, pages: false, share: Share::WHOLE };
         let flow = policy.flow(class.rule, request);
         let verdict = self.required_wait(&demand, class.rule, rule, flow);
+        // A request that waits for a settlement is charged again, and counts then.
+        if !verdict.is_err_and(|refusal| refusal.awaits_settlement) {
+            self.record_demand(rule, 1, cost.load);
+        }
         let shadow = class.shadow.map(|rule| {
             let flow = policy.flow(rule, request);
             (rule, flow, self.required_wait(&demand, rule, policy.rule(rule), flow))
@@ -229,7 +239,10 @@ impl Accounts {
                     _ => [None; 2],
                 };
                 let Cost { load, is_worst_case, .. } = *cost;
-                ChargeDecision::Pass(wait, Receipt { accounts, shadow, load, is_worst_case, occupies })
+                ChargeDecision::Pass(
+                    wait,
+                    Receipt { accounts, shadow, load, is_worst_case, is_abandoned: false, occupies },
+                )
             }
         };
         Charge { verdict, shadow: refused_by_shadow }
@@ -246,7 +259,10 @@ impl Accounts {
             if let Some(rule) = rule {
                 let limits = if key.1 == TOTAL { &rule.total } else { &rule.limits };
                 if let Some(rate_limit) = limits.load_limit(share) {
-                    account.load.settle(now, rate_limit, receipt.load, load);
+                    // The upstream may only have stalled. So a guess delays the next such request, and no small ones.
+                    let load_max =
+                        if receipt.is_worst_case && receipt.is_abandoned { rate_limit.burst / 2 } else { load };
+                    account.load.settle(now, rate_limit, receipt.load, load.min(load_max));
                 }
             }
             account.worst_cases = account.worst_cases.saturating_sub(receipt.is_worst_case.into());

@@ -8,7 +8,10 @@ use std::borrow::Cow;
 use foldhash::HashMap;
 use forebay_proto::KeyRange;
 
-use crate::{ActualCost, ExpectedObjects, RangeContent, Request, prefix};
+use crate::{ActualCost, ExpectedObjects, RangeContent, Request, cost::SCANNED_OBJECT_BYTES, prefix};
+
+/// The number of folders above the start of a range that are tried. It bounds the work for a key of many slashes.
+const FOLDERS_MAX: usize = 8;
 
 /// The counts and mean sizes of recently read prefixes. Every read looks up its prefix, so this is not a cache of
 /// `moka`, in which a lookup takes 0.2 µs.
@@ -97,6 +100,15 @@ impl SizeEstimates {
         }
     }
 
+    /// Learns from the response to a sorted or filtered range. Its count corrects that of an earlier read. Its objects
+    /// are no fair sample, so they give only a low estimate of a size that is not known yet.
+    pub fn learn_from_scan(&mut self, request: &Request<'_>, actual: ActualCost, count: Option<u64>) {
+        let Some(expected) = self.expected(request) else { return };
+        let bytes = actual.bytes.min(actual.objects.saturating_mul(SCANNED_OBJECT_BYTES));
+        let sample = if expected.has_known_size() { ActualCost::default() } else { ActualCost { bytes, ..actual } };
+        self.learn(request, sample, count);
+    }
+
     /// Drops the less recently used half of a full table. This happens rarely, so learning stays cheap.
     fn make_room(&mut self) {
         if self.prefixes.len() < self.capacity {
@@ -120,15 +132,15 @@ fn storage_key(keys: &KeyRange) -> Cow<'_, [u8]> {
 }
 
 /// The prefix under which a range is stored: its own, or the folder of a single key. Other ranges, such as the next
-/// page of a list, use their folder too, which contains at least as many objects.
+/// page of a list, use the deepest folder that holds them, which contains at least as many objects.
 fn storage_prefix(keys: &KeyRange) -> Option<&[u8]> {
     match keys {
         KeyRange::Key(key) => Some(prefix::parent(key)),
         KeyRange::Range(start, _) => match prefix::of_range(keys) {
             Some(prefix) => Some(prefix),
             None => {
-                let folder = prefix::parent(start);
-                (!folder.is_empty() && prefix::holds(folder, keys)).then_some(folder)
+                let ends = start.iter().enumerate().rev().filter(|(_, byte)| **byte == b'/').map(|(at, _)| at + 1);
+                ends.map(|end| &start[..end]).take(FOLDERS_MAX).find(|folder| prefix::holds(folder, keys))
             }
         },
         KeyRange::From(_) => prefix::of_range(keys),
@@ -170,6 +182,10 @@ mod tests {
         let pods = [prefix::range(b"/r/pods/")];
         sizes.learn(&Request { answer: RangeContent::Count, ..read(&client, &pods) }, ActualCost::default(), Some(9));
         assert_eq!(sizes.expected(&read(&client, &pods)), Some(ExpectedObjects::counted(9, None)));
+        for bytes in [50, 70] {
+            sizes.learn_from_scan(&read(&client, &pods), ActualCost { objects: 1, bytes }, Some(8));
+            assert_eq!(sizes.expected(&read(&client, &pods)), Some(ExpectedObjects { objects: 8, object_bytes: 50 }));
+        }
     }
 
     #[test]
@@ -199,7 +215,7 @@ mod tests {
     fn the_last_page_of_a_list_does_not_make_the_whole_list_look_small() {
         let (client, mut sizes) = (Client::default(), SizeEstimates::new(10));
         let pods = [prefix::range(b"/r/pods/")];
-        let rest = [KeyRange::Range(Bytes::from_static(b"/r/pods/y\0"), Bytes::from_static(b"/r/pods0"))];
+        let rest = [KeyRange::Range(Bytes::from_static(b"/r/pods/ns/y\0"), Bytes::from_static(b"/r/pods0"))];
         let objects = |sizes: &mut SizeEstimates, keys| sizes.expected(&read(&client, keys)).map(|known| known.objects);
         sizes.learn(&read(&client, &rest), ActualCost { objects: 2, bytes: 200 }, Some(2));
         assert_eq!((objects(&mut sizes, &pods), objects(&mut sizes, &rest)), (None, Some(2)));

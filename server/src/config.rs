@@ -205,9 +205,10 @@ impl Config {
         self.wal_dir.clone().unwrap_or_else(|| self.data_dir.join("member").join("wal"))
     }
 
-    /// Returns true if the directory of the WAL has files, so that the member already knows its cluster.
+    /// Returns true if the member has a WAL, so that it already knows its cluster.
     pub fn has_wal(&self) -> bool {
-        self.wal_path().read_dir().is_ok_and(|mut files| files.next().is_some())
+        let mut files = self.wal_path().read_dir().into_iter().flatten().flatten();
+        files.any(|file| file.path().extension().is_some_and(|extension| extension == "wal"))
     }
 
     /// The directory of the db file and the raft snapshots.

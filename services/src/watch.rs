@@ -29,7 +29,7 @@ use forebay_proto::{
 use futures::{FutureExt as _, StreamExt as _, future::BoxFuture, stream::BoxStream, task::AtomicWaker};
 use http::HeaderMap;
 use http_body::Frame;
-use tokio::time::{Instant, Interval, MissedTickBehavior, Sleep};
+use tokio::time::{Instant, Interval, MissedTickBehavior, Sleep, error::Elapsed};
 use tonic::Status;
 
 use self::feeds::Feeds;
@@ -46,6 +46,9 @@ const FRAME_BYTES: usize = 32 << 10;
 
 /// After a pause of this length, a stream reads some history even if its client is still over its limit.
 const PAUSE_MAX: Duration = Duration::from_secs(5);
+/// How long a stream with feeds waits for memory. The feeds may hold that memory, and free it only if the stream goes on
+/// or ends. Its client then resumes the watches.
+const WAIT_BESIDE_FEEDS_MAX: Duration = Duration::from_secs(30);
 
 /// The settings that all streams of a service share.
 #[derive(Clone)]
@@ -174,7 +177,7 @@ struct WatchBody {
     history_limiter: Option<HistoryLimiter>,
     history_pause: Option<HistoryPause>,
     /// The pending reservation of memory for a long message.
-    reserving: Option<BoxFuture<'static, MemoryPermit>>,
+    reserving: Option<BoxFuture<'static, Result<MemoryPermit, Elapsed>>>,
     /// The load of the cold values for that message.
     loading: Option<DiskWork<FinishedLoad>>,
     /// The memory permit of the long message that is written next.
@@ -291,11 +294,13 @@ impl WatchBody {
                         feed_permit
                     } else {
                         let memory = &self.memory;
+                        let wait_max = if self.feeds.is_empty() { Duration::MAX } else { WAIT_BESIDE_FEEDS_MAX };
                         let reserving = self.reserving.get_or_insert_with(|| {
                             let memory = memory.clone();
-                            async move { memory.hold(bytes).await }.boxed()
+                            async move { tokio::time::timeout(wait_max, memory.hold(bytes)).await }.boxed()
                         });
-                        std::task::ready!(reserving.poll_unpin(cx))
+                        let reserved = std::task::ready!(reserving.poll_unpin(cx));
+                        reserved.map_err(|_| Status::unavailable("etcdserver: no memory for a watch response"))?
                     };
                     self.reserving = None;
                     match self.source.check_memory(self.memory.needed_for(bytes)) {

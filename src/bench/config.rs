@@ -189,6 +189,7 @@ impl BenchSettings {
     fn shape(&self, scenario: Scenario, range: Option<(Bytes, Bytes)>, ratio: f64) -> LoadParameters {
         let size = |size: u64| usize::try_from(size).unwrap_or(usize::MAX);
         LoadParameters {
+            process: (0, 1),
             prefix: self.key_prefix.clone(),
             key_size: size(self.key_size),
             value_size: size(self.val_size),

@@ -22,7 +22,7 @@ pub struct ForwardConfig {
     pub discovery: Option<Discovery>,
     /// Use endpoints from DNS without verifying their certificates.
     pub insecure_discovery: bool,
-    /// The CA certificates for endpoints from DNS; `None` uses the machine's own.
+    /// The CA certificates for endpoints from DNS; `None` leaves their verification to the clients.
     pub authorities: Option<PathBuf>,
     /// How long an unreachable endpoint is not tried again.
     pub retry_delay: time::Duration,

@@ -177,7 +177,6 @@ impl<S> Slot<S> {
                 }
             }
             Slot::Set(field) => *field(settings) = text.split(',').map(str::to_owned).collect(),
-            Slot::List(field) if text.is_empty() => field(settings).clear(),
             Slot::List(field) => *field(settings) = text.split(',').map(str::to_owned).collect(),
             Slot::Origins(field) => {
                 let origins = field(settings);

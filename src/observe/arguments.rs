@@ -2,8 +2,11 @@
 
 use std::time::Duration;
 
-use forebay_policies::{Client, Rpc, Subject};
-use serde_json::Value;
+use base64::{Engine as _, engine::general_purpose::STANDARD};
+use bytes::Bytes;
+use forebay_policies::{Client, Rpc, Subject, prefix};
+use forebay_proto::KeyRange;
+use serde_json::{Map, Value};
 
 use crate::flags::{
     Problem, go,
@@ -139,8 +142,7 @@ impl Arguments {
             },
             by: GroupBy::read(&settings.by)?,
             client: given(settings.client),
-            // Events have their keys in this form.
-            prefix: given(settings.prefix.as_bytes().escape_ascii().to_string()),
+            prefix: given(settings.prefix),
             rpc: given(settings.rpc),
             slower: settings.slower.to_std(),
         })
@@ -151,11 +153,23 @@ impl Arguments {
         let text = |key: &str| event[key].as_str().unwrap_or_default();
         let is_client = self.client.as_ref().is_none_or(|wanted| text("client") == wanted || is_from(event, wanted));
         let is_rpc = self.rpc.as_ref().is_none_or(|wanted| text("rpc") == wanted);
-        let under = self.prefix.as_ref().is_none_or(|prefix| text("key").starts_with(prefix.as_str()));
+        let under = self.prefix.as_ref().is_none_or(|prefix| {
+            // The field `key` is escaped, and only the first of the request's keys.
+            text("key").starts_with(&prefix.as_bytes().escape_ascii().to_string()) || touches(&event["request"], prefix)
+        });
         let took = Duration::from_micros(event["tookMicros"].as_u64().unwrap_or(u64::MAX));
         // The requests that were missed may have matched.
         event["missed"].is_u64() || is_client && is_rpc && under && took >= self.slower
     }
+}
+
+/// Returns true if a request in JSON, or a part of it, has a key or a range that reaches under the prefix.
+fn touches(request: &Value, prefix: &str) -> bool {
+    let field = |name: &str| Some(Bytes::from(STANDARD.decode(request[name].as_str()?).ok()?));
+    let keys = field("key").map(|key| KeyRange::new(key, field("range_end").unwrap_or_default()));
+    let mut parts =
+        request.as_array().into_iter().flatten().chain(request.as_object().into_iter().flat_map(Map::values));
+    keys.is_some_and(|keys| prefix::touches(prefix.as_bytes(), &keys)) || parts.any(|part| touches(part, prefix))
 }
 
 /// Returns true if a subject of a policy matches the client of an event of `tap`.

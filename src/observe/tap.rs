@@ -128,6 +128,11 @@ mod tests {
         assert!(!wants(&["--slower", "2ms"]) && !wants(&["--client=other"]) && !wants(&["--rpc=Put"]));
         let filter = Arguments::read(&["--prefix=/ö/".to_owned(), "--rpc=Put".to_owned()]).unwrap();
         assert!(filter.wants(&json!({"key": r"/\xc3\xb6/a", "rpc": "Put"})) && filter.wants(&json!({"missed": 5})));
+        let under_t =
+            |request| Arguments::read(&["--prefix=/t/".to_owned()]).unwrap().wants(&json!({"request": request}));
+        // The keys are /t, /u and /t/a.
+        assert!(under_t(json!({"key": "L3Q=", "range_end": "L3U="})) && !under_t(json!({"key": "L3Q="})));
+        assert!(under_t(json!({"compare": [{"key": "L3U="}], "success": [{"request_put": {"key": "L3QvYQ=="}}]})));
         assert!(Arguments::read(&["--rpc=put".to_owned()]).is_err());
         assert!(!format_event(&json!({"client": "user=\u{1b}[2J\n"})).contains(char::is_control));
     }

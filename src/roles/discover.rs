@@ -45,7 +45,12 @@ pub(super) async fn endpoints(mut config: GatewayConfig) -> anyhow::Result<Gatew
     }
     anyhow::ensure!(!found.is_empty(), "DNS has no usable endpoint under {}", discovery.domain);
     tracing::info!(endpoints = found.join(","), domain = discovery.domain, "found the endpoints by DNS");
-    config.tls.upstream.discovery_domain = config.tls.upstream.server_name.is_none().then(|| discovery.domain.clone());
+    let tls = &mut config.tls.upstream;
+    if tls.server_name.is_none() {
+        // With the system's CAs, any host in the domain could have a trusted certificate, also a mere web server.
+        let name = if tls.authorities.is_some() { &mut tls.discovery_domain } else { &mut tls.server_name };
+        *name = Some(discovery.domain.clone());
+    }
     config.endpoints = found;
     Ok(config)
 }

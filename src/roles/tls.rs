@@ -176,12 +176,12 @@ fn member_peers(config: &ServerConfig) -> anyhow::Result<PeerTls> {
     };
     // Without a CA of the cluster's own, any host could have a trusted certificate.
     let discovery = config.discovery.as_ref().filter(|_| files.trusted_ca_file.is_none() && !config.member.has_wal());
-    let discovery_domain = discovery.map(|discovery| discovery.domain.clone());
+    let server_name = discovery.map(|discovery| discovery.domain.clone());
     let options = ClientOptions {
         verify,
         identity: shown,
-        server_name: None,
-        discovery_domain,
+        server_name,
+        discovery_domain: None,
         protocol: member_protocol(config),
         speaks,
     };

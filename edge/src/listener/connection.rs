@@ -30,6 +30,7 @@ use super::{
     ping_batcher::{BatchedSocket, SLOT},
     protocol_detection::{DetectedProtocol, detect_protocol},
     request::{ConnectionContext, content_type_is_grpc},
+    upload_turns::{CONNECTION_WINDOW, NARROW_WINDOW},
 };
 use crate::{
     Api, http1,
@@ -39,10 +40,6 @@ use crate::{
 
 pub(super) type Stream = tokio_util::either::Either<BatchedSocket, UnixStream>;
 
-/// The receive window of a stream. The largest request of the default size fits without a round trip.
-const STREAM_WINDOW: u32 = 2 << 20;
-/// The receive window of a connection, which all its streams share.
-const CONNECTION_WINDOW: u32 = 4 << 20;
 /// Bytes that are read from a client that does not use TLS on a TLS port.
 const PLAIN_READ: u64 = 64 << 10;
 /// How long a connection may take to close after it was asked to.
@@ -107,7 +104,7 @@ impl ListenerContext {
         };
         permit.begin();
         let ListenerContext { service, http2, header_timeout, drain, .. } = self;
-        let client = &ConnectionContext { service, address, tls, permit: permit.clone() };
+        let client = &ConnectionContext { service, address, tls, permit: permit.clone(), turns: Arc::default() };
         let ended = match detected {
             Ok(DetectedProtocol::Http1(stream, ahead)) => {
                 let closing = Notify::new();
@@ -211,7 +208,7 @@ pub(super) fn http2_settings(limits: &ListenerLimits) -> ServerSettings {
     ServerSettings {
         max_concurrent_streams: limits.max_concurrent_streams,
         max_header_bytes: limits.max_header_bytes,
-        stream_window: STREAM_WINDOW,
+        stream_window: NARROW_WINDOW,
         connection_window: CONNECTION_WINDOW,
         keepalive_interval: limits.keepalive_interval,
         keepalive_timeout: limits.keepalive_timeout,

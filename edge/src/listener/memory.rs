@@ -28,7 +28,7 @@ use http::Extensions;
 use parking_lot::Mutex;
 
 use self::budget::{ExchangeMemory, MemoryShare, ReservedUnits, UNIT};
-use super::connection_limiter::ConnectionPermit;
+use super::{connection_limiter::ConnectionPermit, upload_turns::UploadTurn};
 
 /// Messages up to this size are not counted. With a large value, a thousand streams can use more than the budget. With
 /// a small value, more responses have the cost of being counted.
@@ -293,6 +293,13 @@ impl RequestBuffer {
     /// Creates an empty buffer.
     pub(crate) fn new(memory: RequestMemory) -> RequestBuffer {
         RequestBuffer { memory, bytes: 0, permits: Vec::new() }
+    }
+
+    /// Keeps the turn of the request until its response was sent.
+    pub(crate) fn keep_until_response(&self, turn: UploadTurn) {
+        if let Some(exchange) = &self.memory.exchange {
+            exchange.turn.get_or_init(|| turn);
+        }
     }
 
     /// The number of buffered bytes.

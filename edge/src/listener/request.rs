@@ -4,6 +4,7 @@ use std::{
     future::Future,
     net::SocketAddr,
     pin::Pin,
+    sync::Arc,
     task::{Context, Poll, ready},
 };
 
@@ -16,6 +17,7 @@ use super::{
     connection_limiter::{ConnectionPermit, RequestGuard},
     host,
     memory::{MemoryExhausted, RequestMemory},
+    upload_turns::UploadTurns,
 };
 use crate::{
     Api, Body, BoxError, Request, Response,
@@ -36,6 +38,7 @@ pub(super) struct ConnectionContext<'s> {
     pub(super) address: SocketAddr,
     pub(super) tls: Option<TlsPeer>,
     pub(super) permit: ConnectionPermit,
+    pub(super) turns: Arc<UploadTurns>,
 }
 
 impl ConnectionContext<'_> {
@@ -54,8 +57,9 @@ impl ConnectionContext<'_> {
         let open = self.permit.open();
         let is_grpc = is_grpc(&request);
         let only_reads = only_reads(is_grpc, request.method(), request.uri().path());
-        let request =
-            if is_grpc { request.map(|body| body.counting_partial_messages(memory.clone())) } else { request };
+        let request = request.map(|body| {
+            if is_grpc { body.counting_partial_messages(&memory, &self.turns) } else { body.with_wide_window() }
+        });
         let fault = if is_grpc { None } else { host::fault(&request) };
         let response_future = match fault {
             None => Either::Left(self.service.call(request)),

@@ -103,7 +103,8 @@ impl<S: Handler> PagedListLayer<S> {
                 if expected.objects.min(limit).saturating_mul(mean) < LARGE_BYTES {
                     return None;
                 }
-                (PAGE_BYTES / mean.max(1)).clamp(1, PAGE_OBJECTS_MAX)
+                let is_known = range.keys_only || expected.has_known_size();
+                if is_known { (PAGE_BYTES / mean.max(1)).clamp(1, PAGE_OBJECTS_MAX) } else { PAGE_OBJECTS }
             }
             None => PAGE_OBJECTS,
         };

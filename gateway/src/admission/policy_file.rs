@@ -12,7 +12,7 @@ use forebay_policies::{
 };
 use tokio::{task, time};
 
-use super::Admission;
+use super::{Admission, quotas::upstream_quotas::warn_if_renamed};
 
 /// A read that takes longer than this is logged. On a network volume, it may hang.
 const READ_SLOW: Duration = Duration::from_secs(5);
@@ -111,6 +111,7 @@ impl Admission {
             None => {}
             Some(Ok(policy)) => {
                 tracing::info!(policy = %file.path.display(), name = policy.name, "policy loaded");
+                warn_if_renamed(&self.0.active_policy.load().policy, &policy);
                 self.set_policy(policy);
                 metrics.policy_reloads.with_label_values(&["loaded"]).inc();
                 metrics.policy_is_current.set(1);

@@ -191,11 +191,12 @@ impl<S: Deref<Target = AdmissionState>> AdmittedCall<S> {
 
     /// Estimates the load of a call that was given up while the upstream worked on it. Otherwise, a client whose lists
     /// always time out would never be charged.
-    fn abandoned_load(&self, now: std::time::Instant) -> u64 {
-        let Some(&sent_at) = self.admitted.sent_at.get().filter(|_| self.report.is_none()) else { return 0 };
+    fn abandoned_load(&self, now: std::time::Instant) -> Option<u64> {
+        let sent_at =
+            *self.admitted.sent_at.get().filter(|_| matches!(self.code, Code::Cancelled | Code::DeadlineExceeded))?;
         let micros = u64::try_from(now.saturating_duration_since(sent_at).as_micros()).unwrap_or(u64::MAX);
         let predicted = self.admitted.cost.load.max(self.shared.scanned_bytes(&self.admitted));
-        predicted.min(micros.saturating_mul(UPSTREAM_BYTES_PER_MICROSECOND))
+        Some(predicted.min(micros.saturating_mul(UPSTREAM_BYTES_PER_MICROSECOND)))
     }
 
     /// Counts a piece of the response.
@@ -211,14 +212,18 @@ impl<S: Deref<Target = AdmissionState>> AdmittedCall<S> {
 
 impl<S: Deref<Target = AdmissionState>> Drop for AdmittedCall<S> {
     fn drop(&mut self) {
-        let Some(receipt) = self.receipt.take() else { return };
+        let Some(mut receipt) = self.receipt.take() else { return };
         let shared = &*self.shared;
         let admitted = &self.admitted;
         let counted = self.counter.counted();
         let actual = ActualCost { objects: counted.objects, bytes: counted.bytes };
         let request = Request { scanned: self.scanned(actual, counted.total), ..admitted.request() };
         let now = now();
-        let load = if self.forwarded { Cost::settle(&request, actual).load } else { self.abandoned_load(now) };
+        let mut load = if self.forwarded { Cost::settle(&request, actual).load } else { 0 };
+        if let Some(estimate) = self.abandoned_load(now).filter(|estimate| *estimate > load) {
+            load = estimate;
+            receipt.abandon();
+        }
         if !receipt.is_free() {
             // The account has the rates of the active policy, which may be newer than the call.
             shared.accounts.lock().settle(now, &shared.active_policy.load().policy, receipt, load);
@@ -242,11 +247,7 @@ impl<S: Deref<Target = AdmissionState>> Drop for AdmittedCall<S> {
         {
             shared.sizes.lock().learn(&request, actual, counted.total);
         } else if self.code == Code::Ok && admitted.is_scanned_range() {
-            // Its objects are no fair sample, but its count corrects that of an earlier list.
-            let mut sizes = shared.sizes.lock();
-            if sizes.expected(&request).is_some() {
-                sizes.learn(&request, ActualCost::default(), counted.total);
-            }
+            shared.sizes.lock().learn_from_scan(&request, actual, counted.total);
         }
     }
 }

@@ -334,7 +334,7 @@ impl WatchSession {
                 time::sleep(wait).await;
             }
             let flow = policy.policy.flow(class.rule, &request);
-            let entry = SeatRequest { level: class.level, flow, seats: 1, wait_max: super::WAIT_MAX };
+            let entry = SeatRequest { level: class.level, flow, seats: 1, bytes: 0, wait_max: super::WAIT_MAX };
             match take_seat(Arc::clone(&policy.reads), entry).await {
                 Ok((waited, answered)) => {
                     shared.metrics.waited_for_seat(waited);
@@ -507,7 +507,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_create_holds_its_seat_until_its_response_or_a_timeout() {
         let seats = Seats::new(&Policy::builtin().levels, GradientConfig::default());
-        let entry = SeatRequest { level: LevelId(1), flow: 1, seats: 1, wait_max: RATE_WAIT_MAX };
+        let entry = SeatRequest { level: LevelId(1), flow: 1, seats: 1, bytes: 0, wait_max: RATE_WAIT_MAX };
         let take = || take_seat(Arc::clone(&seats), entry);
         let ((_, first), (_, _second)) = (take().await.unwrap(), take().await.unwrap());
         let taken_after = async |time| {

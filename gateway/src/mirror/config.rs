@@ -13,6 +13,8 @@ pub use crate::own_calls::credentials::Credentials;
 pub struct MirrorConfig {
     /// If all keys do not fit into the mirror, only keys with these prefixes are mirrored.
     pub prefixes: Vec<Bytes>,
+    /// True if only the keys with `prefixes` are mirrored, even if all would fit.
+    pub is_confined: bool,
     /// Approximate memory limit for the mirror, including its history. If it is too small, the upstream must answer
     /// everything.
     pub max_bytes: u64,
@@ -48,6 +50,7 @@ impl Default for MirrorConfig {
     fn default() -> MirrorConfig {
         MirrorConfig {
             prefixes: Vec::new(),
+            is_confined: false,
             max_bytes: MAX_BYTES,
             dir: None,
             user: None,

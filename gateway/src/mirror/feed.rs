@@ -162,7 +162,9 @@ impl MirrorFeed {
                 FeedError::Audit | FeedError::Desync(Desync::Unknown { .. } | Desync::Discontinuous { .. }) => {
                     self.is_contradicted = true;
                 }
-                FeedError::TooLarge if !self.is_reduced && !self.config.prefixes.is_empty() => {
+                FeedError::TooLarge
+                    if !self.is_reduced && !self.config.is_confined && !self.config.prefixes.is_empty() =>
+                {
                     self.is_reduced = true;
                     self.drop_mirror().await;
                     continue;
@@ -295,7 +297,7 @@ impl MirrorFeed {
     }
 
     fn ranges(&self) -> Ranges {
-        if self.is_reduced { self.config.ranges() } else { Ranges::all() }
+        if self.is_reduced || self.config.is_confined { self.config.ranges() } else { Ranges::all() }
     }
 
     /// Returns true if the mirror is one from the file, and can continue. If it cannot, it is dropped.
@@ -387,7 +389,7 @@ impl MirrorFeed {
         }
         let mirror = self.mirror.as_ref().expect("the mirror was just filled");
         tracing::info!(revision = present, bytes = mirror.bytes(), "the mirror is filled");
-        if self.is_reduced {
+        if self.is_reduced && !self.config.is_confined {
             tracing::warn!("only the keys under --mirror-prefix are mirrored, because all keys did not fit");
         }
         if std::mem::take(&mut self.is_contradicted) {

@@ -83,6 +83,8 @@ pub fn range(snapshot: &Snapshot<'_>, request: &RangeRequest) -> Result<RangeRes
     selection.more |= selection.kvs.len() > limit;
     if unsorted.is_none() {
         selection.kvs.truncate(limit);
+        // A sorted range has collected all its keys, and a txn keeps the results of many ranges.
+        selection.kvs.shrink_to(limit.saturating_mul(2).max(1024));
     }
     let count = selection.total.unwrap_or_else(|| snapshot.count(&range, at)) as i64;
     let needed = if unsorted.is_some() { RecordForm::Full } else { form };

@@ -16,9 +16,12 @@ pub(super) const PENDING_ITEMS_MAX: usize = 1024;
 /// revision adds one item for each of them. The queue then has room for this number of revisions.
 const PENDING_ITEMS_PER_WATCHER: usize = 2;
 
-/// Maximum number of bytes of events that wait for a stream. A single item may be larger. It limits the memory that a
-/// slow stream can hold after a compaction has removed the events from the history.
+/// Maximum number of bytes of events that wait for a stream. A single item may be larger.
 pub(super) const PENDING_BYTES_MAX: usize = 1 << 20;
+
+/// The same limit for the whole batches of these events, with the changes that the stream does not watch. It limits the
+/// memory that a slow stream can hold after a compaction has removed the batches from the history.
+pub(super) const PINNED_BYTES_MAX: usize = 8 << 20;
 
 /// Called when an idle stream has something to send.
 pub type Waker = Arc<dyn Fn() + Send + Sync>;
@@ -51,6 +54,19 @@ impl MailboxItem {
             MailboxItem::Progress { .. } => 0,
         }
     }
+
+    /// The memory that this item keeps in use, and the `previous` one does not.
+    fn pins_after(&self, previous: Option<&MailboxItem>) -> usize {
+        match (self, previous) {
+            (MailboxItem::Changes { batch, .. }, Some(MailboxItem::Changes { batch: same, .. }))
+                if Arc::ptr_eq(batch, same) =>
+            {
+                0
+            }
+            (MailboxItem::Changes { batch, .. }, _) => batch.bytes as usize,
+            (MailboxItem::Progress { .. }, _) => 0,
+        }
+    }
 }
 
 /// A watcher that does not fit into the queue any more, and the first revision that it did not get.
@@ -72,6 +88,8 @@ struct Queue {
     items: VecDeque<MailboxItem>,
     lagging: Vec<LaggingWatcher>,
     bytes: usize,
+    /// The size of the batches of all items since the queue was empty.
+    pinned_bytes: usize,
     watchers: usize,
     /// True from the first item after the stream was idle until it is idle again. No further wake-up is needed
     /// meanwhile.
@@ -105,10 +123,12 @@ impl Mailbox {
         let mut queue = self.queue.lock();
         let items_max = PENDING_ITEMS_MAX.max(queue.watchers * PENDING_ITEMS_PER_WATCHER);
         let bytes = queue.bytes + item.bytes();
-        if queue.items.len() >= items_max || (bytes > PENDING_BYTES_MAX && !queue.items.is_empty()) {
+        let pinned_bytes = queue.pinned_bytes + item.pins_after(queue.items.back());
+        let is_large = bytes > PENDING_BYTES_MAX || pinned_bytes > PINNED_BYTES_MAX.max(queue.pinned_bytes);
+        if queue.items.len() >= items_max || (is_large && !queue.items.is_empty()) {
             return PostOutcome::Full;
         }
-        queue.bytes = bytes;
+        (queue.bytes, queue.pinned_bytes) = (bytes, pinned_bytes);
         queue.items.push_back(item);
         queue.mark_awake()
     }
@@ -139,7 +159,7 @@ impl Mailbox {
     pub(super) fn clear(&self) -> usize {
         let mut queue = self.queue.lock();
         queue.lagging.clear();
-        queue.bytes = 0;
+        (queue.bytes, queue.pinned_bytes) = (0, 0);
         deliveries(&std::mem::take(&mut queue.items))
     }
 
@@ -154,7 +174,7 @@ impl Mailbox {
         }
         std::mem::swap(&mut queue.items, items);
         *lagging = std::mem::take(&mut queue.lagging);
-        queue.bytes = 0;
+        (queue.bytes, queue.pinned_bytes) = (0, 0);
         true
     }
 

@@ -169,6 +169,7 @@ impl Plan {
     pub fn part(&self, index: usize, parts: usize) -> Plan {
         let share = |count: usize| (count / parts + usize::from(index < count % parts)).max(1);
         let shape = LoadParameters {
+            process: (index, parts),
             bystander_rate: self.shape.bystander_rate / parts as f64,
             recording: self.shape.recording.as_ref().map(|recording| Arc::new(recording.part(index, parts))),
             ..(*self.shape).clone()
@@ -222,7 +223,7 @@ impl Plan {
             tokio::spawn(self.abuses.clone().run(target.clone(), measured_from, self.duration, Arc::clone(&meter)))
         });
         let shared_target = Arc::new(target.clone());
-        let mut clients = JoinSet::new();
+        let (mut clients, mut background) = (JoinSet::new(), JoinSet::new());
         let mut number = 0;
         for flow in self.scenario.flows(&self.shape, self.clients) {
             let rate = flow.own_rate.map(Rate::constant).or_else(|| self.rate.clone());
@@ -238,12 +239,16 @@ impl Plan {
             let (runtime, connections) =
                 if flow.series == BYSTANDER { (&here, &bystanders) } else { (runtime, &connections) };
             for client in 0..flow.clients {
-                let place = (client, flow.clients);
+                let (process, processes) = self.shape.process;
+                let place = (client * processes + process, flow.clients * processes);
                 let mut worker = Worker::new(&self.shape, connections, number, self.seed, place);
                 let (pacer, meter, limit, flow) = (Arc::clone(&pacer), Arc::clone(&meter), self.timeout, flow.clone());
                 let abuses =
                     (misusing.is_some() && flow.series == BYSTANDER).then(|| (self.abuses.clone(), self.duration));
                 let own = number;
+                // With a total, the run ends when the other clients have sent it.
+                let tasks =
+                    if flow.series == BYSTANDER && self.total != u64::MAX { &mut background } else { &mut clients };
                 let expected = counts_events.then(|| Arc::clone(&expected));
                 let target = Arc::clone(&shared_target);
                 let task = async move {
@@ -282,7 +287,7 @@ impl Plan {
                         }
                     }
                 };
-                clients.spawn_on(task, runtime);
+                tasks.spawn_on(task, runtime);
                 number += 1;
             }
         }
@@ -299,6 +304,7 @@ impl Plan {
             tick(&meter.drain());
             next_tick += TICK;
         }
+        drop(background);
         if let Some(misusing) = misusing {
             misusing.await.context("the abuse panicked")?.context("the abuse")?;
         }

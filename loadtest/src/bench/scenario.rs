@@ -79,6 +79,8 @@ impl fmt::Display for Scenario {
 /// Sizes and numbers that define a load.
 #[derive(Clone, Debug)]
 pub struct LoadParameters {
+    /// The index of this process, and the number of processes that share the load.
+    pub process: (usize, usize),
     /// The prefix of all keys.
     pub prefix: String,
     /// Bytes of a key, including the prefix. A key is longer if its number does not fit.
@@ -126,6 +128,7 @@ impl Default for LoadParameters {
     /// The defaults of `forebay bench`.
     fn default() -> LoadParameters {
         LoadParameters {
+            process: (0, 1),
             prefix: "bench/".to_owned(),
             key_size: 16,
             value_size: 256,

@@ -219,8 +219,12 @@ impl Worker {
     /// Reads several keys, and writes some of them if none has changed since. Repeats this until no other client was
     /// faster.
     async fn transact(&mut self, since_epoch: Duration) -> Result<(), Status> {
-        let keys: std::collections::BTreeSet<Bytes> =
-            (0..self.shape.keys_per_txn.max(1)).map(|_| self.key(self.shape.key_space)).collect();
+        let (space, count) = (self.shape.key_space.max(1), self.shape.keys_per_txn.max(1) as u64);
+        let key = |at: u64| {
+            let number = self.some(space);
+            self.shape.key(if self.shape.sequential { (number * count + at) % space } else { number })
+        };
+        let keys: std::collections::BTreeSet<Bytes> = (0..count).map(key).collect();
         loop {
             let mut compare = Vec::new();
             for key in &keys {

@@ -20,6 +20,7 @@ use forebay_loadtest::{
 
 fn plan(rate: &str, seconds: u64) -> Plan {
     let shape = LoadParameters {
+        process: (0, 1),
         prefix: "bench/".to_owned(),
         key_size: 16,
         value_size: 64,

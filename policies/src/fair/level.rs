@@ -129,8 +129,10 @@ impl LevelState {
     }
 
     /// Returns true if the queue is not full.
-    pub fn has_room(&self, queue: u32) -> bool {
-        self.queues[queue as usize].len() < self.queue_length
+    pub fn has_room(&self, queue: u32, bytes: usize) -> bool {
+        // Requests of up to 64 KiB count towards no memory limit, so a queue holds at most 32 MiB of them.
+        let by_memory = (32 << 20) / bytes.clamp(1, 64 << 10);
+        self.queues[queue as usize].len() < self.queue_length.min(by_memory)
     }
 
     /// Drops the oldest request of an overloaded queue to make room. Such a queue serves the newest first, so the

@@ -38,6 +38,8 @@ pub struct SeatRequest {
     pub flow: u64,
     /// The number of seats, at least 1.
     pub seats: u32,
+    /// The size of the request, which stays in memory while it waits.
+    pub bytes: usize,
     /// Maximum waiting time. The level may have a lower one.
     pub wait_max: Duration,
 }
@@ -207,7 +209,7 @@ impl Scheduler {
         if deadline == now {
             return EnqueueOutcome::Rejected(RejectReason::TimedOut);
         }
-        if !self.levels[at].has_room(queue) {
+        if !self.levels[at].has_room(queue, entry.bytes) {
             let Some(evicted) = self.levels[at].evict(queue) else {
                 return EnqueueOutcome::Rejected(RejectReason::QueueFull);
             };

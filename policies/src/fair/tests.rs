@@ -14,7 +14,7 @@ fn level(name: &str, shares: u32) -> policy::Level {
 }
 
 fn entry(level: usize, flow: u64, seats: u32) -> SeatRequest {
-    SeatRequest { level: LevelId(level), flow, seats, wait_max: Duration::from_secs(2) }
+    SeatRequest { level: LevelId(level), flow, seats, bytes: 0, wait_max: Duration::from_secs(2) }
 }
 
 /// Enqueues a request that must be admitted at once.

@@ -178,7 +178,8 @@ impl Model<'_> {
 
     fn enqueue(&mut self, pending: PendingRequest) {
         let wait_max = self.policy.level(pending.level).max_wait;
-        let entry = SeatRequest { level: pending.level, flow: pending.flow, seats: pending.cost.seats, wait_max };
+        let entry =
+            SeatRequest { level: pending.level, flow: pending.flow, seats: pending.cost.seats, bytes: 0, wait_max };
         match self.scheduler.enqueue(self.now, entry) {
             EnqueueOutcome::Admitted(ticket) => {
                 self.pending.insert(ticket, pending);

@@ -269,11 +269,13 @@ impl ReplicatedState {
 
     fn txn(&mut self, request: &TxnRequest) -> ApplyResult {
         let mut keyspace = self.keyspace.lock();
-        let mut lessor = self.lessor.lock();
         let mut txn = keyspace.write();
-        let result = eval::txn(&mut txn, &|id| lessor.exists(id), request)?;
+        // Ranges can take seconds, and tasks that wait for the lease table would block all other calls meanwhile.
+        let result = eval::txn(&mut txn, &|id| self.lessor.lock().exists(id), request)?;
+        let mut lessor = self.lessor.lock();
         txn.changes().iter().for_each(|change| lessor.observe(change));
         self.quotas.observe(txn.changes());
+        drop(txn);
         OperationCounts::txn(request, &result).count(&self.metrics);
         Ok(Outcome::Txn(result))
     }

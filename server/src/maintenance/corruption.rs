@@ -12,6 +12,7 @@ use std::{
 use forebay_edge::Body;
 use forebay_keyspace::RevisionHash;
 use forebay_proto::etcdserverpb::{AlarmRequest, AlarmType, InternalRaftRequest, alarm_request::AlarmAction};
+use forebay_services::range::read_error_status;
 use forebay_storage::snap::MemberRecord;
 use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 use tonic::Status;
@@ -129,7 +130,8 @@ async fn others(member: &Member, revision: i64) -> PeerHashes {
 }
 
 async fn check_now(member: &Member) -> Result<(), Status> {
-    let own = || member.run_maintenance(|member| member.hash_kv(0));
+    // After a compaction at revision 0, HashKV returns the stored hash of that compaction instead of a current one.
+    let own = || member.run_maintenance(|member| member.reader().fresh_hash(0).map_err(read_error_status));
     let (before, _) = own().await?;
     let answers = others(member, before.revision).await;
     member.linearize(member.internal_deadline()).await?;

@@ -32,6 +32,10 @@ pub(super) struct Feeds {
 }
 
 impl Feeds {
+    pub(super) fn is_empty(&self) -> bool {
+        self.pending.is_empty() && self.idle.is_empty()
+    }
+
     pub(super) fn execute(&mut self, command: FeedCommand, open: impl FnOnce(FeedRequest) -> Feed) {
         match command {
             FeedCommand::Open(catch_up) => self.request_next(catch_up.feed_id, open(catch_up)),

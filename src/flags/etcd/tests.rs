@@ -279,14 +279,14 @@ fn blank_and_leftover_keys_mean_what_they_mean_to_etcd() {
 }
 
 #[test]
-fn leftover_variables_and_empty_values_prevent_no_start() {
+fn leftover_variables_prevent_no_start() {
     let (old, new) = ("ETCD_EXPERIMENTAL_COMPACTION_BATCH_LIMIT", "ETCD_COMPACTION_BATCH_LIMIT");
     let limit = |argv: &[&str], env: &[(&str, &str)]| config(argv, env).0.member.compaction_batch_limit;
     assert_eq!(limit(&["--compaction-batch-limit=5"], &[(old, "7")]), 5);
     assert_eq!(limit(&["--experimental-compaction-batch-limit=5"], &[(new, "7")]), 5);
     assert_eq!((limit(&[], &[(new, "5"), (old, "7")]), limit(&[], &[(old, "7"), (new, "5")])), (5, 5));
-    let (empty, _) = config(&["--peer-cert-allowed-cn=", "--snapshot-catchup-entries=0"], &[("ETCD_ENABLE_V2", "no")]);
-    assert_eq!((empty.peer_tls.allowed_common_names.len(), empty.member.snapshot_catchup_entries), (0, 5_000));
+    let (empty, _) = config(&["--snapshot-catchup-entries=0"], &[("ETCD_ENABLE_V2", "no")]);
+    assert_eq!(empty.member.snapshot_catchup_entries, 5_000);
 }
 
 #[test]
@@ -294,6 +294,7 @@ fn an_invalid_initial_cluster_stops_only_a_new_member() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let args =
         [format!("--wal-dir={}", dir.path().display()), "--initial-cluster=default=http://localhost:2380,b=".into()];
+    std::fs::create_dir(dir.path().join("lost+found")).expect("a writable directory");
     assert!(load(&args, &Vec::new(), None).is_err());
     std::fs::write(dir.path().join("0-0.wal"), "").expect("a writable file");
     assert!(load(&args, &Vec::new(), None).is_ok());

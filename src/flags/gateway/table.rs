@@ -18,7 +18,7 @@ pub fn flags() -> Vec<Flag<GatewaySettings>> {
     let flag = Flag::<GatewaySettings>::new;
     vec![
         flag(UPSTREAM, "endpoints", List(|s| &mut s.endpoints), "Endpoints of the etcd behind the gateway, separated by commas: 10.0.0.1:2379,http://10.0.0.2:2379,unix:///run/etcd.sock."),
-        flag(UPSTREAM, "discovery-srv", Text(|s| &mut s.discovery_srv), "DNS domain whose SRV records _etcd-client-ssl._tcp and _etcd-client._tcp name the endpoints. Their certificates must be valid for this domain, or for their hosts in it."),
+        flag(UPSTREAM, "discovery-srv", Text(|s| &mut s.discovery_srv), "DNS domain whose SRV records _etcd-client-ssl._tcp and _etcd-client._tcp name the endpoints. Their certificates must be valid for this domain, or with --cacert for their hosts in it."),
         flag(UPSTREAM, "discovery-srv-name", Text(|s| &mut s.discovery_srv_name), "Suffix of the SRV service names, after a hyphen."),
         flag(UPSTREAM, "insecure-discovery", Bool(|s| &mut s.insecure_discovery), "Accept endpoints without TLS from DNS."),
         flag(UPSTREAM, "endpoints-auto-sync-interval", Text(|s| &mut s.auto_sync), "How often the gateway takes its endpoints from the member list, so that it uses new members; 0 for never. With auto, every 5s if the endpoints are advertised URLs of members."),
@@ -45,7 +45,7 @@ pub fn flags() -> Vec<Flag<GatewaySettings>> {
         flag(CLIENTS, "host-whitelist", Set(|s| &mut s.host_whitelist), "Host names that requests without TLS may use; * for any."),
         flag(MIRROR, "mirror", Choice(|s| &mut s.mirror, &["on", "memory", "off"]), "Whether ranges and watches are answered from a mirror of the upstream's keys. With memory, it has no file, even with --data-dir."),
         flag(MIRROR, "mirror-max-bytes", Text(|s| &mut s.mirror_max_bytes), "Memory for the mirror and its history, such as 512MiB or 2GiB. With --data-dir, values beyond it stay in a file. The upstream answers requests for keys that do not fit.").lenient(),
-        flag(MIRROR, "mirror-prefix", List(|s| &mut s.mirror_prefix), "Prefixes to mirror if not all keys fit, separated by commas. Default: all keys, or those of --namespace."),
+        flag(MIRROR, "mirror-prefix", List(|s| &mut s.mirror_prefix), "Prefixes to mirror if not all keys fit, separated by commas. With --namespace, only these are mirrored, or else the namespace."),
         flag(MIRROR, "watch-progress-notify-interval", Slot::Duration(|s| &mut s.watch_progress_notify_interval), "Interval of progress notifications for watches that request them. Use the upstream's setting."),
         flag(MIRROR, "recheck-watch-permissions", Bool(|s| &mut s.recheck_watch_permissions), "End a mirrored watch when its client may have lost the permission. With false, permissions are checked only when a watch is created, as in etcd."),
         flag(MIRROR, "upstream-user", Text(|s| &mut s.upstream_user), "Upstream user for the gateway's own calls: filling the mirror, counting for quotas, writing under forebay/gateways/ and sending quotas to a cluster of Forebay members. If the upstream has auth enabled, the gateway does none of that without a user."),

@@ -9,7 +9,7 @@
 use std::{
     collections::HashMap,
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicBool, AtomicUsize, Ordering},
     },
     time::Duration,
@@ -20,7 +20,7 @@ use tokio::{sync::Semaphore, time::Instant};
 
 use super::progress::TransferProgress;
 use crate::{
-    listener::{connection_limiter::ConnectionPermit, limits::ListenerLimits},
+    listener::{connection_limiter::ConnectionPermit, limits::ListenerLimits, upload_turns::UploadTurn},
     process_memory::{ResidentGate, resident},
 };
 
@@ -118,11 +118,18 @@ pub(super) struct ExchangeMemory {
     pub(super) connection: ConnectionPermit,
     pub(super) progress: TransferProgress,
     reserved_units: AtomicUsize,
+    /// The turn of a long request.
+    pub(super) turn: OnceLock<UploadTurn>,
 }
 
 impl ExchangeMemory {
     pub(super) fn new(connection: ConnectionPermit) -> ExchangeMemory {
-        ExchangeMemory { connection, progress: TransferProgress::default(), reserved_units: AtomicUsize::new(0) }
+        ExchangeMemory {
+            connection,
+            progress: TransferProgress::default(),
+            reserved_units: AtomicUsize::new(0),
+            turn: OnceLock::new(),
+        }
     }
 
     pub(super) fn budget(&self) -> &MemoryBudget {

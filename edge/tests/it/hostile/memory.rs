@@ -199,6 +199,38 @@ async fn send_partial_message(address: SocketAddr, part: usize) -> tokio::task::
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_long_requests_of_a_connection_take_turns_and_stalled_ones_pass_theirs_on() {
+    const LEN: usize = 1 << 20;
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap();
+    // The server has room for 40 requests, and is slower than the network.
+    static ROOM: tokio::sync::Semaphore = tokio::sync::Semaphore::const_new(40);
+    let slow = |request| async {
+        let read = grpc::unary_bytes(request, 2 * LEN).await;
+        let room = ROOM.try_acquire().map_err(|_| Status::resource_exhausted("no room"));
+        tokio::time::sleep(Duration::from_millis(300)).await;
+        read.and(room).map_or_else(grpc::refuse, |_| grpc::reply_message(&PutResponse::default()))
+    };
+    let limits = ListenerLimits { max_answer_bytes: 16 << 20, ..ListenerLimits::default() };
+    tokio::spawn(serve(listener, slow, limits, Drain::default(), Duration::from_secs(1)));
+    let stream = TokioIo::new(TcpStream::connect(address).await.unwrap());
+    let (mut sender, connection) = http2::Builder::new(TokioExecutor::new()).handshake(stream).await.unwrap();
+    tokio::spawn(connection);
+    let message = grpc::framed(&vec![0; LEN]);
+    let mut send = |len: usize| {
+        let data = futures::stream::iter([Ok::<_, Infallible>(http_body::Frame::data(message.slice(..len)))]);
+        let stall = futures::stream::pending().take(usize::from(len < message.len()));
+        let request = http::Request::post(format!("http://edge{PUT}")).header("content-type", "application/grpc");
+        sender.send_request(request.body(StreamBody::new(data.chain(stall))).unwrap())
+    };
+    let _stalled: Vec<_> = (0..4).map(|_| send(100)).collect();
+    let calls = futures::future::join_all((0..100).map(|_| send(message.len())));
+    for response in tokio::time::timeout(Duration::from_secs(30), calls).await.expect("all have their turn") {
+        assert_eq!(grpc::code(response.unwrap().headers()), None);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn messages_that_never_end_take_no_more_than_their_budget() {
     let limits = ListenerLimits {
         max_answer_bytes: 1 << 20,

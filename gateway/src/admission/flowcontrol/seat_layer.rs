@@ -118,7 +118,13 @@ impl<S> SeatLayer<S> {
             (&admitted.policy.long_writes, (written / LONG_WRITE).min(LONG_WRITES as usize) as u32),
         ];
         let (mut additional_seats, mut waited) = (Vec::new(), Duration::ZERO);
-        let entry = |seats, waited| SeatRequest { level, flow, seats, wait_max: wait_max.saturating_sub(waited) };
+        let entry = |seats, waited| SeatRequest {
+            level,
+            flow,
+            seats,
+            bytes: admitted.bytes(),
+            wait_max: wait_max.saturating_sub(waited),
+        };
         for (pool, seats) in long_work.into_iter().filter(|(_, seats)| *seats > 0) {
             let taken = pool.take(arrived_at + waited, entry(seats, waited)).boxed().await;
             let seat = taken.map_err(|rejected| self.refused(admitted, rejected))?;

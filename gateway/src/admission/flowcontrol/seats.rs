@@ -233,7 +233,7 @@ mod tests {
         let mut free: Vec<FreeSeat<'_>> = std::iter::from_fn(|| seats.take_free(level)).collect();
         assert_eq!((free.len(), seats.seats()), (10, (20, 10)), "half of them");
         assert_eq!(seats.occupancy(level).seats, 10);
-        let entry = SeatRequest { level, flow: 1, seats: 15, wait_max: Duration::from_secs(1) };
+        let entry = SeatRequest { level, flow: 1, seats: 15, bytes: 0, wait_max: Duration::from_secs(1) };
         let mut wide = Box::pin(seats.take(now(), entry));
         assert!(poll!(&mut wide).is_pending(), "there are not so many left");
         assert!(seats.take_free(level).is_none(), "somebody waits");

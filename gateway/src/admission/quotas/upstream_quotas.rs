@@ -160,6 +160,17 @@ async fn warn_about_stored_quotas(gateway_client: &GatewayClient, policy: &Polic
     true
 }
 
+/// Warns if a policy with enforced quotas gets another name. Other gateways may still use the old one, so its quotas stay.
+pub(crate) fn warn_if_renamed(old: &Policy, new: &Policy) {
+    if stored_name(old) != stored_name(new) && !enforced(old).is_empty() {
+        tracing::warn!(
+            key = format!("forebay/quotas/{}", stored_name(old)),
+            "the policy has a new name. A cluster of Forebay members still enforces the quotas of the old one; to lift \
+             them, delete the key"
+        );
+    }
+}
+
 fn stored_name(policy: &Policy) -> &str {
     if policy.name.is_empty() { DEFAULT_POLICY_NAME } else { &policy.name }
 }

@@ -77,12 +77,13 @@ async fn a_range_of_unknown_size_delays_other_requests_only_until_its_response()
 
 #[tokio::test(start_paused = true)]
 async fn a_client_whose_lists_time_out_is_charged_for_them() {
-    let setup = Setup::new(Store::new(10, 10, Duration::from_secs(1)), limited_to("{load: 1MiB/s}"));
+    let setup = Setup::new(Store::new(10, 10, Duration::from_secs(1)), limited_to("{load: 1MiB/s, loadBurst: 10MiB}"));
     for _ in 0..20 {
         let listing = setup.call(from("10.0.0.1", request(RANGE, list().encode_to_vec())));
         let _ = time::timeout(Duration::from_millis(100), listing).await;
     }
     assert_eq!(setup.store.received(RANGE).len(), 1);
+    assert_eq!(setup.call(from("10.0.0.1", put("a", 1))).await.status().0, 0, "the upstream may only have stalled");
 }
 
 #[tokio::test(start_paused = true)]

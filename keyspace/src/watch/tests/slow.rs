@@ -1,6 +1,6 @@
 //! Streams that are slower than the writes.
 
-use super::super::mailbox::{PENDING_BYTES_MAX, PENDING_ITEMS_MAX};
+use super::super::mailbox::{PENDING_BYTES_MAX, PENDING_ITEMS_MAX, PINNED_BYTES_MAX};
 use super::*;
 
 fn revisions(responses: &[WatchResponse]) -> Vec<i64> {
@@ -44,6 +44,18 @@ fn a_queue_is_bounded_in_bytes_but_takes_one_large_item() {
     }
     assert_eq!(world.hub.stats().pending, 1);
     assert_eq!(revisions(&client.read()), [2, 3, 4]);
+}
+
+#[test]
+fn a_queue_keeps_few_large_changes_of_other_keys_in_memory() {
+    let world = World::new();
+    let mut client = world.open();
+    client.watch(on_key("a"));
+    for _ in 0..20 {
+        world.txn(&[put("a", "1"), Op::Put("other", Bytes::from(vec![b'v'; PINNED_BYTES_MAX / 8]))]);
+    }
+    assert_eq!(world.hub.stats().pending, 4, "each batch also has the previous value");
+    assert_eq!(revisions(&client.read()), (2..22).collect::<Vec<_>>());
 }
 
 #[test]
