@@ -143,7 +143,8 @@ impl Body {
         Body { partial_message: Some(Box::new(partial_message)), ..self }
     }
 
-    /// Marks the body of a request from the network that is not gRPC. It has no prefix with a length, so it takes no turn.
+    /// Marks the body of a request from the network that is not gRPC. It has no prefix with a length, so it takes no
+    /// turn.
     pub(crate) fn with_wide_window(self) -> Body {
         if let BodyKind::Stream(stream) = &self.kind {
             stream.widen_window((WIDE_WINDOW - NARROW_WINDOW) as usize);

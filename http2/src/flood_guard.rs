@@ -34,6 +34,9 @@ const RESET: u64 = (HEADER + 4) as u64;
 /// The additional charge for a stream that is reset soon after its start. Our work for it was wasted, and the limit of
 /// open streams does not prevent this.
 const RAPID_RESET_COST: u64 = 2 * RESET;
+/// The number of rapid resets that cost nothing. Each response message gives one back. After this process has stalled,
+/// it reads calls together with the resets that followed their deadlines.
+const FREE_RESETS: u32 = 50_000;
 /// The charge for a refused stream. A client that does not know the limit yet may cause a thousand at once.
 const REFUSED: u64 = 256;
 /// If a stream was open for at least this time, its reset is free. A gateway may reset the calls of all its clients at
@@ -47,6 +50,7 @@ const STRIKES: u8 = 2;
 pub(crate) struct FloodGuard {
     bucket_bytes: u64,
     drained_at: Instant,
+    free_resets: u32,
     /// Minimum time between two pings.
     ping_interval_min: Duration,
     last_ping: Option<Instant>,
@@ -55,7 +59,14 @@ pub(crate) struct FloodGuard {
 
 impl FloodGuard {
     pub(crate) fn new(now: Instant, ping_interval_min: Duration) -> FloodGuard {
-        FloodGuard { bucket_bytes: 0, drained_at: now, ping_interval_min, last_ping: None, strikes: 0 }
+        FloodGuard {
+            bucket_bytes: 0,
+            drained_at: now,
+            free_resets: FREE_RESETS,
+            ping_interval_min,
+            last_ping: None,
+            strikes: 0,
+        }
     }
 
     /// Checks a received frame. It fails if the frame is part of a flood.
@@ -84,7 +95,10 @@ impl FloodGuard {
     /// Charges a stream that the client has reset `after` this time. Its RST_STREAM frame was already charged.
     pub(crate) fn client_reset(&mut self, after: Duration, now: Instant) -> Result<(), ConnectionFault> {
         if after < RAPID_RESET_WINDOW {
-            return self.charge(RAPID_RESET_COST, now);
+            let Some(left) = self.free_resets.checked_sub(1) else { return self.charge(RAPID_RESET_COST, now) };
+            self.free_resets = left;
+            // The call may also have had a window update and an empty DATA frame.
+            self.bucket_bytes = self.bucket_bytes.saturating_sub(2 * RESET);
         }
         self.bucket_bytes = self.bucket_bytes.saturating_sub(RESET);
         Ok(())
@@ -107,6 +121,7 @@ impl FloodGuard {
     pub(crate) fn sent(&mut self, head: FrameHead) {
         if matches!(head.kind, HEADERS | DATA) {
             let least = if head.kind == DATA && head.len >= MESSAGE_BYTES_MIN { MESSAGE_CREDIT } else { 0 };
+            self.free_resets = FREE_RESETS.min(self.free_resets + u32::from(least > 0));
             let credit = ((HEADER + head.len) as u64 / SENT_PER_BYTE).max(least);
             self.bucket_bytes = self.bucket_bytes.saturating_sub(credit);
             self.strikes = 0;
@@ -175,6 +190,19 @@ mod tests {
                 flood_guard.received(head(3, 0, 4), now).is_ok() && flood_guard.client_reset(after, now).is_ok()
             });
             assert_eq!(goes_on, is_accepted, "after {after:?}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_calls_that_timed_out_during_a_stall_are_no_flood() {
+        let now = Instant::now();
+        let mut flood_guard = FloodGuard::new(now, NEVER_TOO_OFTEN);
+        for _stall in 0..3 {
+            for _ in 0..40_000 {
+                assert!([8, 3].into_iter().all(|kind| flood_guard.received(head(kind, 0, 4), now).is_ok()));
+                assert!(flood_guard.client_reset(Duration::ZERO, now).is_ok());
+            }
+            (0..40_000).for_each(|_| flood_guard.sent(head(DATA, 0, 30)));
         }
     }
 

@@ -8,7 +8,7 @@ spec:
     # Requests that must not be late: leases for leader election, locks, and the health check of the API server.
     - {name: leader-election, shares: 10, lendable: 0%, queues: 16, handSize: 4, queueLength: 512, maxWait: 2s}
     # A client may send many thousand requests at once. They wait, but not in the way of other clients.
-    - {name: workload, shares: 60, lendable: 50%, queues: 128, queueLength: 4096, codel: {target: 1s, interval: 1s}}
+    - {name: workload, shares: 60, lendable: 50%, queues: 128, handSize: 6, queueLength: 4096, maxWait: 2s}
     # Lists of many objects. Only a few run at a time, even if the upstream is idle, because each occupies it for long.
     - {name: bulk, shares: 20, borrowing: 100%, queues: 64, handSize: 4, queueLength: 512, maxWait: 2s}
     - {name: catch-all, shares: 10, queues: 16, handSize: 4, queueLength: 64, maxWait: 2s}

@@ -4,6 +4,9 @@
 //! out a user, and trying one password for every user is limited too. Successful logins are not limited: a thousand
 //! clients of one user may start at once.
 //!
+//! A wrong password that is repeated is no new guess. It counts for itself instead of the user, so that a client with a
+//! stale password does not lock out others at its address.
+//!
 //! The memory is bounded: the clients that have not tried for the longest time are forgotten first.
 
 use std::{
@@ -24,8 +27,8 @@ use moka::{policy::EvictionPolicy, sync::Cache};
 
 use crate::host_address;
 
-/// Number of addresses, and of users at addresses, that are remembered.
-const CLIENTS_MAX: u64 = 16_384;
+/// Number of addresses, and of users and passwords at addresses, that are remembered.
+const CLIENTS_MAX: u64 = 24_576;
 
 /// Failed logins per second of one user at one address. This is enough for typing errors and for a client with a wrong
 /// password.
@@ -57,17 +60,19 @@ impl FailedLoginLimiter {
     }
 
     /// The time until a login of this user from this address is allowed; zero if it is allowed now.
-    pub fn wait(&self, now: Instant, address: IpAddr, user: &[u8]) -> Duration {
-        let known = self.keys(address, user).into_iter().filter_map(|(key, _)| self.failures.get(&key));
+    pub fn wait(&self, now: Instant, address: IpAddr, user: &[u8], password: &[u8]) -> Duration {
+        let known = self.keys(address, user, password).into_iter().filter_map(|(key, _)| self.failures.get(&key));
         known.map(|(_, allowed)| allowed.saturating_duration_since(now)).max().unwrap_or_default()
     }
 
     /// Records a failed login. Logins that were already running when the limit was reached count too: each limiter holds
     /// two bursts, and the second one is this debt.
-    pub fn failed(&mut self, now: Instant, address: IpAddr, user: &[u8]) {
+    pub fn failed(&mut self, now: Instant, address: IpAddr, user: &[u8], password: &[u8]) {
         self.clock.0.advance(now.saturating_duration_since(self.clock.1));
         self.clock.1 = self.clock.1.max(now);
-        for (key, rate) in self.keys(address, user) {
+        let keys @ [_, (of_password, _), _] = self.keys(address, user, password);
+        let is_repeated = self.failures.contains_key(&of_password);
+        for (key, rate) in keys.into_iter().skip(is_repeated.into()) {
             let burst = rate * BURST_SECONDS;
             let [rate, capacity] = [rate, 2 * burst].map(|count| NonZeroU32::new(count).unwrap_or(NonZeroU32::MIN));
             let quota = Quota::per_second(rate).allow_burst(capacity);
@@ -78,10 +83,11 @@ impl FailedLoginLimiter {
         }
     }
 
-    /// The keys of the user at this address and of the address, each with its failures per second.
-    fn keys(&self, address: IpAddr, user: &[u8]) -> [(u64, u32); 2] {
-        [(Some(user), OF_USER), (None, OF_ADDRESS)]
-            .map(|(user, rate)| (self.hasher.hash_one((host_address(address), user)), rate * self.clients))
+    /// The keys of the user at this address, of its password there, and of the address, each with its failures per
+    /// second.
+    fn keys(&self, address: IpAddr, user: &[u8], password: &[u8]) -> [(u64, u32); 3] {
+        [(Some((user, None)), OF_USER), (Some((user, Some(password))), OF_USER), (None, OF_ADDRESS)]
+            .map(|(login, rate)| (self.hasher.hash_one((host_address(address), login)), rate * self.clients))
     }
 }
 
@@ -103,8 +109,8 @@ mod tests {
         let mut passed = 0;
         for attempt in 0..seconds * 100 {
             let (now, (address, user)) = (from + Duration::from_millis(10) * attempt, who(attempt));
-            if guesses.wait(now, address, user.as_bytes()).is_zero() {
-                guesses.failed(now, address, user.as_bytes());
+            if guesses.wait(now, address, user.as_bytes(), &attempt.to_be_bytes()).is_zero() {
+                guesses.failed(now, address, user.as_bytes(), &attempt.to_be_bytes());
                 passed += 1;
             }
         }
@@ -117,9 +123,26 @@ mod tests {
         let passed = guesses(&mut table, begin, 60, |_| (HERE, "root".into()));
         assert!((68..=70).contains(&passed), "{passed}");
         let now = begin + Duration::from_secs(60);
-        assert!(!table.wait(now, HERE, b"root").is_zero());
-        assert!(table.wait(now, ELSEWHERE, b"root").is_zero() && table.wait(now, HERE, b"alice").is_zero());
-        assert!(table.wait(now + Duration::from_secs(1), HERE, b"root").is_zero());
+        assert!(!table.wait(now, HERE, b"root", b"right").is_zero());
+        assert!(
+            table.wait(now, ELSEWHERE, b"root", b"right").is_zero()
+                && table.wait(now, HERE, b"alice", b"right").is_zero()
+        );
+        assert!(table.wait(now + Duration::from_secs(1), HERE, b"root", b"right").is_zero());
+    }
+
+    #[test]
+    fn a_stale_password_is_slowed_down_and_locks_nobody_out() {
+        let mut table = FailedLoginLimiter::new(RandomState::new(), start(), 1);
+        let mut passed = 0;
+        for now in (0..6_000).map(|attempt| start() + Duration::from_millis(10) * attempt) {
+            if table.wait(now, HERE, b"root", b"stale").is_zero() {
+                table.failed(now, HERE, b"root", b"stale");
+                passed += 1;
+            }
+            assert!(table.wait(now, HERE, b"root", b"right").is_zero());
+        }
+        assert!((68..=71).contains(&passed), "{passed}");
     }
 
     #[test]
@@ -127,24 +150,24 @@ mod tests {
         let (begin, mut table) = (start(), FailedLoginLimiter::new(RandomState::new(), start(), 1));
         let passed = guesses(&mut table, begin, 60, |attempt| (HERE, format!("user-{attempt}")));
         assert!((345..=350).contains(&passed), "{passed}");
-        assert!(table.wait(begin + Duration::from_secs(60), ELSEWHERE, b"user-1").is_zero());
+        assert!(table.wait(begin + Duration::from_secs(60), ELSEWHERE, b"user-1", b"right").is_zero());
     }
 
     #[test]
     fn concurrent_failures_leave_at_most_one_burst_of_debt() {
         let (now, mut table) = (start(), FailedLoginLimiter::new(RandomState::new(), start(), 1));
-        (0..1_000).for_each(|_| table.failed(now, HERE, b"root"));
-        assert_eq!(table.wait(now, HERE, b"root"), Duration::from_secs(11));
+        (0..1_000).for_each(|n: u32| table.failed(now, HERE, b"root", &n.to_be_bytes()));
+        assert_eq!(table.wait(now, HERE, b"root", b"right"), Duration::from_secs(11));
     }
 
     #[test]
     fn addresses_of_one_ipv6_network_share_a_limit() {
         let (now, mut table) = (start(), FailedLoginLimiter::new(RandomState::new(), start(), 1));
         let address = |text: &str| text.parse::<IpAddr>().unwrap();
-        (0..10).for_each(|n| table.failed(now, address(&format!("2001:db8::{n}")), b"root"));
-        assert!(!table.wait(now, address("2001:db8::ffff"), b"root").is_zero());
-        assert!(table.wait(now, address("2001:db8:0:1::1"), b"root").is_zero());
-        (0..10).for_each(|_| table.failed(now, HERE, b"root"));
-        assert!(!table.wait(now, address("::ffff:192.0.2.1"), b"root").is_zero());
+        (0..10).for_each(|n: u32| table.failed(now, address(&format!("2001:db8::{n}")), b"root", &n.to_be_bytes()));
+        assert!(!table.wait(now, address("2001:db8::ffff"), b"root", b"right").is_zero());
+        assert!(table.wait(now, address("2001:db8:0:1::1"), b"root", b"right").is_zero());
+        (0..10).for_each(|n: u32| table.failed(now, HERE, b"root", &n.to_be_bytes()));
+        assert!(!table.wait(now, address("::ffff:192.0.2.1"), b"root", b"right").is_zero());
     }
 }

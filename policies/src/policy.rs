@@ -156,8 +156,7 @@ pub struct Level {
     pub codel: Codel,
 }
 
-/// The condition under which a queue counts as overloaded. It then serves the newest request first, and drops requests
-/// that have waited for `target`.
+/// The condition under which a queue counts as overloaded. It then serves the newest request first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Codel {
     /// A wait up to this time does not mean overload. With a small target, waits stay short. But clients that wait for
@@ -165,6 +164,8 @@ pub struct Codel {
     pub target: Duration,
     /// The time for which waits must exceed the target.
     pub interval: Duration,
+    /// True if an overloaded queue also drops the requests that have waited for `target`.
+    pub drops: bool,
 }
 
 /// A quota for the data under a prefix. The terms are those of Kubernetes' ResourceQuota.

@@ -46,8 +46,8 @@ const FRAME_BYTES: usize = 32 << 10;
 
 /// After a pause of this length, a stream reads some history even if its client is still over its limit.
 const PAUSE_MAX: Duration = Duration::from_secs(5);
-/// How long a stream with feeds waits for memory. The feeds may hold that memory, and free it only if the stream goes on
-/// or ends. Its client then resumes the watches.
+/// How long a stream with feeds waits for memory. The feeds may hold that memory, and free it only if the stream goes
+/// on or ends. Its client then resumes the watches.
 const WAIT_BESIDE_FEEDS_MAX: Duration = Duration::from_secs(30);
 
 /// The settings that all streams of a service share.

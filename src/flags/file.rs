@@ -1,7 +1,8 @@
 //! Reads the configuration file, YAML or JSON, into a tree, and the tree into a table's settings.
 //!
 //! The file means the same as in etcd: the case of keys does not matter, the last of two equal keys wins, `yes` is a
-//! boolean, and `null` sets nothing. A current key wins over its older name. A derived struct could not do the first two, so there is a tree.
+//! boolean, and `null` sets nothing. A current key wins over its older name. A derived struct could not do the first
+//! two, so there is a tree.
 
 use std::{fmt, io, path::Path};
 

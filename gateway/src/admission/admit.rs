@@ -127,7 +127,7 @@ impl<S: Handler> AdmitLayer<S> {
         }
         let login_permit = match admitted.login() {
             Some((address, user)) => {
-                let login_permit = shared.logins.acquire(address, user).boxed().await;
+                let login_permit = shared.logins.acquire(address, user, &admitted.message).boxed().await;
                 let login_permit = login_permit
                     .map_err(|refusal| AdmissionError::Refused(shared.reporter.refuse(&admitted, &refusal, began)))?;
                 began = Instant::now();

@@ -47,11 +47,16 @@ impl Default for LoginLimiter {
 
 impl LoginLimiter {
     /// Waits until a login may start. It ends when the permit is dropped. The error tells the client how long it must
-    /// wait because of earlier wrong passwords.
-    pub(super) async fn acquire(&self, address: IpAddr, user: &[u8]) -> Result<OwnedSemaphorePermit, Refusal> {
+    /// wait because of earlier wrong passwords. The request's `message` stands for its password.
+    pub(super) async fn acquire(
+        &self,
+        address: IpAddr,
+        user: &[u8],
+        message: &[u8],
+    ) -> Result<OwnedSemaphorePermit, Refusal> {
         let shard = self.hasher.hash_one(host_address(address)) as usize % SHARDS;
         let permit = Arc::clone(&self.shards[shard]).acquire_owned().await.expect("the semaphore is never closed");
-        let wait = self.failed.lock().wait(now(), address, user);
+        let wait = self.failed.lock().wait(now(), address, user, message);
         if wait.is_zero() { Ok(permit) } else { Err(Refusal::guesses(wait)) }
     }
 }
@@ -77,7 +82,7 @@ impl AdmissionState {
                 if response::status_text(&trailers) == Error::AuthFailed.message()
                     && let Some((address, user)) = admitted.login()
                 {
-                    self.logins.failed.lock().failed(now(), address, user);
+                    self.logins.failed.lock().failed(now(), address, user, &admitted.message);
                 }
                 head.headers.extend(trailers);
                 Ok(Response::from_parts(head, Body::empty()).into())

@@ -69,8 +69,8 @@ impl Queue {
         self.waiting.remove(at).inspect(|waiting| self.left(waiting))
     }
 
-    /// Checks the oldest request. Removes it if the queue is overloaded and the request has waited longer than the
-    /// target.
+    /// Checks the oldest request. Removes it if the queue is overloaded, `codel` drops, and the request has waited longer
+    /// than the target.
     pub fn shed(&mut self, now: Instant, codel: Codel) -> Option<QueuedRequest> {
         let oldest = self.waiting.front()?;
         if now.saturating_duration_since(oldest.since) <= codel.target {
@@ -79,10 +79,7 @@ impl Queue {
         }
         let late_since = *self.late_since.get_or_insert(now);
         self.overloaded |= now.saturating_duration_since(late_since) >= codel.interval;
-        if !self.overloaded {
-            return None;
-        }
-        self.waiting.pop_front().inspect(|waiting| self.left(waiting))
+        if codel.drops { self.evict() } else { None }
     }
 
     /// Removes the oldest request if the queue is overloaded.

@@ -48,7 +48,7 @@ pub(super) fn policy(document: &Document) -> Policy {
 /// because a file without enforced rules must not refuse more than no file.
 pub(crate) fn default_level(name: &str) -> Level {
     let spec = LevelSpec { exempt: name == EXEMPT, ..LevelSpec::named(name) };
-    Level { shares: 5, queue_length: 4096, codel: BURST_CODEL, ..spec.resolve() }
+    Level { shares: 5, queue_length: 4096, ..spec.resolve() }
 }
 
 fn default_identity() -> Vec<IdentitySource> {
@@ -59,11 +59,8 @@ fn default_identity() -> Vec<IdentitySource> {
 const HAND_SIZE: u32 = 6;
 
 /// The default for CoDel. A thousand clients that each wait for their responses can cause each other this delay, so it
-/// does not mean overload.
-const CODEL: Codel = Codel { target: Duration::from_millis(250), interval: Duration::from_millis(250) };
-
-/// CoDel for the catch-all level. It lets a burst of many thousand requests wait.
-const BURST_CODEL: Codel = Codel { target: Duration::from_secs(1), interval: Duration::from_secs(1) };
+/// does not mean overload. It drops nothing, because a burst may be served within `maxWait`.
+const CODEL: Codel = Codel { target: Duration::from_millis(250), interval: Duration::from_millis(250), drops: false };
 
 impl LevelSpec {
     /// A level with only a name.
@@ -84,7 +81,7 @@ impl LevelSpec {
 
     pub(crate) fn resolve(&self) -> Level {
         let queues = self.queues.unwrap_or(64);
-        let codel = self.codel.map(|codel| Codel { target: codel.target.0, interval: codel.interval.0 });
+        let codel = self.codel.map(|codel| Codel { target: codel.target.0, interval: codel.interval.0, drops: true });
         Level {
             name: self.name.clone(),
             exempt: self.exempt,

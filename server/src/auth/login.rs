@@ -66,7 +66,7 @@ impl Member {
         let deadline = self.deadline(&parts.headers)?;
         let peer = parts.extensions.get::<Peer>();
         let address = peer.map_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED), |peer| peer.address.ip());
-        self.auth().passwords().may_try(address, &name).map_err(queue_error_status)?;
+        self.auth().passwords().may_try(address, &name, &password).map_err(queue_error_status)?;
         self.linearize(deadline).await?;
         loop {
             let checked = self.check_password(address, &name, &password).await?;

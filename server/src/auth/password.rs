@@ -99,8 +99,8 @@ impl Passwords {
     }
 
     /// Checks if an address may try to log in as this user now. This is fast.
-    pub fn may_try(&self, address: IpAddr, name: &str) -> Result<(), QueueError> {
-        may_try(&self.failed_logins, address, shortened(name))
+    pub fn may_try(&self, address: IpAddr, name: &str, password: &str) -> Result<(), QueueError> {
+        may_try(&self.failed_logins, address, shortened(name), shortened(password))
     }
 
     /// Returns true if this is the user's password. `user` is the record of `name`, if there is one.
@@ -116,10 +116,10 @@ impl Passwords {
         let (cost, failed_logins, tried) = (self.cost, Arc::clone(&self.failed_logins), name.to_owned());
         let work = move || {
             // Earlier attempts in the queue may have used up the guesses in the meantime.
-            may_try(&failed_logins, address, &tried)?;
+            may_try(&failed_logins, address, &tried, &password)?;
             let is_right = verify(user.as_ref(), &password, cost);
             if !is_right {
-                failed_logins.lock().failed(Instant::now(), address, tried.as_bytes());
+                failed_logins.lock().failed(Instant::now(), address, tried.as_bytes(), password.as_bytes());
             }
             Ok(is_right)
         };
@@ -132,8 +132,13 @@ fn shortened(text: &str) -> &str {
     &text[..text.floor_char_boundary(256)]
 }
 
-fn may_try(failed_logins: &Mutex<FailedLoginLimiter>, address: IpAddr, name: &str) -> Result<(), QueueError> {
-    match failed_logins.lock().wait(Instant::now(), address, name.as_bytes()).is_zero() {
+fn may_try(
+    failed_logins: &Mutex<FailedLoginLimiter>,
+    address: IpAddr,
+    name: &str,
+    password: &str,
+) -> Result<(), QueueError> {
+    match failed_logins.lock().wait(Instant::now(), address, name.as_bytes(), password.as_bytes()).is_zero() {
         true => Ok(()),
         false => Err(QueueError::TooManyRequests),
     }

@@ -160,7 +160,8 @@ async fn warn_about_stored_quotas(gateway_client: &GatewayClient, policy: &Polic
     true
 }
 
-/// Warns if a policy with enforced quotas gets another name. Other gateways may still use the old one, so its quotas stay.
+/// Warns if a policy with enforced quotas gets another name. Other gateways may still use the old one, so its quotas
+/// stay.
 pub(crate) fn warn_if_renamed(old: &Policy, new: &Policy) {
     if stored_name(old) != stored_name(new) && !enforced(old).is_empty() {
         tracing::warn!(
