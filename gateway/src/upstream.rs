@@ -23,7 +23,7 @@ mod forward;
 mod health;
 mod member;
 mod pool;
-mod version;
+pub(crate) mod version;
 
 use forebay_edge::{Api, Response, trace};
 use futures::FutureExt as _;

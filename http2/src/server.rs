@@ -36,6 +36,14 @@ use crate::{
 const FRAMES_AT_ONCE: usize = 128;
 /// Number of reset streams to remember, because the client may not know yet that they were reset.
 const RECENTLY_RESET_MAX: usize = 256;
+/// Maximum number of streams of which only the head has arrived. Further streams are refused. A client can open such
+/// streams at almost no cost. But Node and Python also send the heads of all new calls before their messages.
+const HEAD_ONLY_STREAMS_MAX: usize = 12_000;
+/// Above this number of such streams, a handler is called only when its message arrives. A head takes far less memory.
+const HEAD_ONLY_HANDLERS_MAX: usize = 1000;
+/// For each such number of bytes that a client has sent in DATA frames, one more of those streams is allowed. A client
+/// that has used up the connection's window still sends the heads of new calls, and their messages follow later.
+const BYTES_PER_HEAD_ONLY_STREAM: usize = 16;
 /// The time that a client has to receive the last frames of its connection.
 const GOAWAY_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -76,6 +84,8 @@ pub struct Connection<S, H, F, B> {
     deferred: VecDeque<usize>,
     /// Number of responses that are being created.
     running_handlers: usize,
+    /// Number of streams of which only the head has arrived, see [`ServerStream::is_head_only`].
+    head_only_streams: usize,
     /// True if the output has already waited for other responses.
     has_delayed_write: bool,
     /// The highest stream that was started.
@@ -115,6 +125,8 @@ struct ServerStream<F, B> {
     content_remaining: Option<u64>,
     /// True until the request has completely arrived.
     is_receiving: bool,
+    /// True while only the head of the request has arrived, and more may follow.
+    is_head_only: bool,
     /// True if the client waits for a first response before it sends the body (`Expect: 100-continue`).
     expects_continue: bool,
     inbox: Option<Arc<Inbox>>,
@@ -166,6 +178,7 @@ where
             ready_streams: ReadyStreams::default(),
             deferred: VecDeque::new(),
             running_handlers: 0,
+            head_only_streams: 0,
             has_delayed_write: false,
             last_stream_id: 0,
             recently_reset: VecDeque::new(),
@@ -202,6 +215,7 @@ where
     fn remove(&mut self, id: u32, error: Error) {
         let Some(stream) = self.streams.remove(id) else { return };
         self.running_handlers -= usize::from(matches!(stream.response, ResponseState::Running(..)));
+        self.head_only_streams -= usize::from(stream.is_head_only);
         match (stream.inbox, stream.response) {
             // The handler was not called, so the body has no reader.
             (Some(inbox), ResponseState::Deferred(_)) => inbox.drop_reader(),
@@ -295,6 +309,7 @@ where
             match fields.trailers() {
                 Ok(trailers) if is_last && stream.content_remaining.is_none_or(|len| len == 0) => {
                     stream.is_receiving = false;
+                    self.head_only_streams -= usize::from(std::mem::take(&mut stream.is_head_only));
                     self.inbox(slot).put_trailers(trailers);
                     self.call_handler(slot);
                     self.poll_or_wake(slot);
@@ -316,7 +331,8 @@ where
             return Ok(());
         }
         self.last_stream_id = id;
-        if self.streams.len() >= self.streams_max {
+        let head_only_max = HEAD_ONLY_STREAMS_MAX + self.wire.received_data_bytes() / BYTES_PER_HEAD_ONLY_STREAM;
+        if self.streams.len() >= self.streams_max || self.head_only_streams >= head_only_max {
             let now = self.wire.now();
             self.reset(id, Reason::REFUSED_STREAM);
             return self.wire.flood_guard().map_or(Ok(()), |flood_guard| flood_guard.refused(now));
@@ -375,10 +391,12 @@ where
             receive_window,
             content_remaining,
             is_receiving,
+            is_head_only: is_receiving,
             expects_continue,
             inbox: None,
         };
         let slot = self.streams.insert(id, stream);
+        self.head_only_streams += usize::from(is_receiving);
         match is_receiving {
             true => self.deferred.push_back(slot),
             false => self.poll_or_wake(slot),
@@ -414,6 +432,10 @@ where
             return Ok(());
         }
         stream.is_receiving = !is_last;
+        if (is_last || !data.is_empty()) && std::mem::take(&mut stream.is_head_only) {
+            self.head_only_streams -= 1;
+            self.deferred.push_back(slot);
+        }
         if len > data.len() && !is_last {
             // Padding is not read, so open the window for it at once.
             stream.receive_window += (len - data.len()) as i64;
@@ -638,7 +660,8 @@ where
             }
             let mut made_progress = this.process_frames();
             while let Some(slot) = this.deferred.pop_front() {
-                if this.call_handler(slot) {
+                let is_head_only = this.streams.get(slot).is_some_and(|stream| stream.is_head_only);
+                if !(is_head_only && this.head_only_streams > HEAD_ONLY_HANDLERS_MAX) && this.call_handler(slot) {
                     this.poll_or_wake(slot);
                 }
             }

@@ -127,6 +127,8 @@ pub(crate) struct Wire<S> {
     window: i64,
     /// Number of bytes that the peer may still send.
     receive_window: i64,
+    /// The bytes of all DATA frames that were received.
+    received_data_bytes: usize,
     unacknowledged: Arc<UnacknowledgedBytes>,
     /// Only set for untrusted peers.
     flood_guard: Option<FloodGuard>,
@@ -162,6 +164,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
             has_settings: false,
             window: i64::from(INITIAL_WINDOW),
             receive_window: i64::from(INITIAL_WINDOW),
+            received_data_bytes: 0,
             unacknowledged: Arc::default(),
             flood_guard,
             now,
@@ -286,6 +289,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
         }
     }
 
+    pub(crate) fn received_data_bytes(&self) -> usize {
+        self.received_data_bytes
+    }
+
     /// The next event from the input; `None` if more must be read first.
     pub(crate) fn next(&mut self) -> Result<Option<WireEvent>, ConnectionFault> {
         while let Some(head) = FrameHead::read(&self.input) {
@@ -386,6 +393,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
 
     fn read_data(&mut self, head: FrameHead) -> Result<WireEvent, ConnectionFault> {
         self.receive_window -= head.len as i64;
+        self.received_data_bytes = self.received_data_bytes.saturating_add(head.len);
         if self.receive_window < 0 {
             return Err(ConnectionFault(Reason::FLOW_CONTROL_ERROR, "DATA frame exceeds the flow-control window"));
         }

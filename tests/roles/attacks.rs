@@ -59,8 +59,8 @@ fn attack_lasts() -> Duration {
     Duration::from_secs(seconds)
 }
 
-/// The memory that floods of streams and frames may take. A thousand open streams, the limit of a connection, take 5 to
-/// 11 MiB.
+/// The memory that floods of streams and frames may take. Most of it is for the streams without a message that a
+/// connection may have.
 const GROWTH_MAX: u64 = 32 << 20;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -14,7 +14,7 @@ use tokio::{
 };
 use tokio_util::task::AbortOnDropHandle;
 
-/// The receive window with which a stream begins, as in etcd. A longer message takes a round trip more.
+/// The receive window with which a stream begins. A longer message takes a round trip more.
 pub(crate) const NARROW_WINDOW: u32 = 64 << 10;
 /// The receive window of a stream that has had its turn. The largest request of the default size fits into it.
 pub(crate) const WIDE_WINDOW: u32 = 2 << 20;
@@ -23,9 +23,9 @@ pub(crate) const WIDE_WINDOW: u32 = 2 << 20;
 pub(super) const CONNECTION_WINDOW: u32 = 4 << 20;
 /// The total size of long requests that may have had their turn, and no response yet.
 const UNANSWERED_BYTES_MAX: usize = 32 << 20;
-/// How long an incomplete message delays others at most. Behind a proxy, a slow client shares its connection.
+/// How long one incomplete message delays others at most. Behind a proxy, a slow client shares its connection.
 const RECEIVING_MAX: Duration = Duration::from_secs(1);
-/// How long a request without a response delays others at most. A stream may stay open for any time.
+/// How long one request without a response delays others at most. A stream may stay open for any time.
 const UNANSWERED_MAX: Duration = Duration::from_secs(4);
 
 /// The turns of one connection, as the bytes that each stage has room for.

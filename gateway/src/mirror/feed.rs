@@ -37,6 +37,10 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use forebay_keyspace::mirror::{Desync, Mirror, MirrorLoader, Ranges};
+use forebay_proto::{
+    etcdserverpb::{StatusRequest, StatusResponse},
+    methods::STATUS,
+};
 use tokio::time::{self, Instant};
 
 use self::{
@@ -50,7 +54,10 @@ use super::{
     state::{MirrorState, ServingMirror},
     upstream_watch::compacted_revision,
 };
-use crate::own_calls::credentials::GatewayUser;
+use crate::{
+    own_calls::{credentials::GatewayUser, identity::CallerIdentity},
+    upstream::version,
+};
 
 /// Pause before the mirror is built again. It doubles each time, up to `PAUSE_MAX`.
 const PAUSE: Duration = Duration::from_millis(100);
@@ -378,7 +385,7 @@ impl MirrorFeed {
         let ranges = self.ranges();
         let MirrorFeed { state, gateway_user, .. } = self;
         gateway_user.authenticate(&state.caller).await?;
-        if !ranges.is_all() && !upstream_version(state).await.is_some_and(has_reliable_progress) {
+        if !ranges.is_all() && !has_reliable_progress(upstream_version(state, gateway_user.identity()).await?) {
             return Err(FeedError::TooOld);
         }
         let read_check = ReadCheck { range: tail::own_range(state, gateway_user.identity(), &ranges), revision: 0 };
@@ -402,13 +409,18 @@ impl MirrorFeed {
     }
 }
 
-/// Returns the upstream's version. Right after a start, this waits for the first health check.
-async fn upstream_version(state: &MirrorState) -> Option<(u32, u32, u32)> {
+/// Returns the upstream's version. Right after a start, this waits for the first health check. That has no
+/// user, so with auth it may learn no version.
+async fn upstream_version(state: &MirrorState, identity: &CallerIdentity) -> Result<(u32, u32, u32), FeedError> {
     let until = Instant::now() + VERSION_WAIT_MAX;
     while state.caller.upstream().version().is_none() && Instant::now() < until {
         time::sleep(PAUSE).await;
     }
-    state.caller.upstream().version()
+    if let Some(version) = state.caller.upstream().version() {
+        return Ok(version);
+    }
+    let status: StatusResponse = state.caller.unary(STATUS, &StatusRequest {}, identity, VERSION_WAIT_MAX).await?;
+    Ok(version::parse(&status.version))
 }
 
 /// Runs work that waits for the disk.

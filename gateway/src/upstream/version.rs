@@ -22,7 +22,8 @@ impl Upstream {
     }
 }
 
-fn parse(text: &str) -> (u32, u32, u32) {
+/// Reads the first three numbers of a version.
+pub(crate) fn parse(text: &str) -> (u32, u32, u32) {
     let mut numbers = text.split(['.', '-']).map(|part| part.parse().unwrap_or(0));
     let mut next = || numbers.next().unwrap_or(0);
     (next(), next(), next())

@@ -66,15 +66,35 @@ async fn expect_100_continue_gets_an_interim_response() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_client_may_send_the_heads_of_thousands_of_calls_before_their_messages() {
-    const STREAMS: u32 = 5_000;
-    let mut stream = serve(server::ServerSettings { max_concurrent_streams: u32::MAX, ..server_settings() });
-    let ids = || (0..STREAMS).map(|number| 2 * number + 1);
-    let (heads, messages) = (ids().flat_map(|id| frame(1, 4, id, POST)), ids().flat_map(|id| frame(0, 1, id, b"abc")));
-    let sent: Vec<u8> = [PREFACE, SETTINGS].concat().into_iter().chain(heads).chain(messages).collect();
-    let ((mut reader, mut writer), mut said) = (tokio::io::split(&mut stream), Vec::new());
+async fn head_only_streams_have_their_own_limit() {
+    const STREAMS: u32 = 12_500;
+    let settings = server::ServerSettings { max_concurrent_streams: u32::MAX, ..server_settings() };
+    // The bytes of the first stream, those of all others, and the streams that are refused.
+    for (first, rest, refused) in [(&b""[..], &b""[..], 500), (b"abc", b"abc", 0), (&[0; 16_000], b"", 0)] {
+        let call = |id| [frame(1, 4, id, POST), frame(0, 0, id, if id == 1 { first } else { rest })].concat();
+        let said = exchange(settings.clone(), (0..STREAMS).flat_map(|number| call(2 * number + 1))).await;
+        let resets = frames(&said).iter().filter(|(kind, _, _, reason)| (*kind, *reason) == (3, &[0, 0, 0, 7])).count();
+        assert_eq!(resets, refused);
+    }
+}
+
+/// Sends frames on a new connection, and returns what the server says meanwhile and afterwards.
+async fn exchange(settings: server::ServerSettings, frames: impl Iterator<Item = u8>) -> Vec<u8> {
+    let sent: Vec<u8> = [PREFACE, SETTINGS].concat().into_iter().chain(frames).collect();
+    let ((mut reader, mut writer), mut said) = (tokio::io::split(serve(settings)), Vec::new());
     let reading = tokio::time::timeout(Duration::from_secs(5), reader.read_to_end(&mut said));
     tokio::join!(writer.write_all(&sent), reading).0.unwrap();
+    said
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_client_may_send_the_heads_of_thousands_of_calls_before_their_messages() {
+    const STREAMS: u32 = 5_000;
+    let settings = server::ServerSettings { max_concurrent_streams: u32::MAX, ..server_settings() };
+    let ids = || (0..STREAMS).map(|number| 2 * number + 1);
+    let (heads, messages) =
+        (ids().flat_map(|id| frame(1, 4, id, POST)), ids().flat_map(|id| frame(0, u8::from(id % 4 == 1), id, b"abc")));
+    let said = exchange(settings, heads.chain(messages)).await;
     let count = |wanted| frames(&said).iter().filter(|(kind, ..)| *kind == wanted).count();
     assert_eq!((count(3), count(7)), (0, 0), "no reset and no GOAWAY");
     assert!(count(1) >= STREAMS as usize);

@@ -130,15 +130,14 @@ impl LevelState {
 
     /// Returns true if the queue is not full.
     pub fn has_room(&self, queue: u32, bytes: usize) -> bool {
-        // Requests of up to 64 KiB count towards no memory limit, so a queue holds at most 32 MiB of them.
-        let by_memory = (32 << 20) / bytes.clamp(1, 64 << 10);
-        self.queues[queue as usize].len() < self.queue_length.min(by_memory)
+        self.queues[queue as usize].len() < self.queue_length.min(length_by_memory(bytes))
     }
 
-    /// Drops the oldest request of an overloaded queue to make room. Such a queue serves the newest first, so the
+    /// Drops the oldest request of an overloaded queue to make room for one of `bytes`. Such a queue serves the newest first, so the
     /// oldest would not be served.
-    pub fn evict(&mut self, at: u32) -> Option<QueuedRequest> {
-        let evicted = self.queues[at as usize].evict()?;
+    pub fn evict(&mut self, at: u32, bytes: usize) -> Option<QueuedRequest> {
+        let queue = Some(&mut self.queues[at as usize]).filter(|queue| queue.len() <= length_by_memory(bytes))?;
+        let evicted = queue.evict()?;
         self.left(at);
         Some(evicted)
     }
@@ -217,4 +216,10 @@ impl LevelState {
             self.active.retain(|active| *active != at);
         }
     }
+}
+
+/// The length up to which a queue takes a request of this size. Requests of up to 64 KiB count towards no memory limit,
+/// so a queue holds about 32 MiB of them.
+fn length_by_memory(bytes: usize) -> usize {
+    (32 << 20) / bytes.clamp(1, 64 << 10)
 }

@@ -210,7 +210,7 @@ impl Scheduler {
             return EnqueueOutcome::Rejected(RejectReason::TimedOut);
         }
         if !self.levels[at].has_room(queue, entry.bytes) {
-            let Some(evicted) = self.levels[at].evict(queue) else {
+            let Some(evicted) = self.levels[at].evict(queue, entry.bytes) else {
                 return EnqueueOutcome::Rejected(RejectReason::QueueFull);
             };
             self.waiting -= 1;

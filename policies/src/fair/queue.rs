@@ -24,8 +24,8 @@ pub(super) struct Queue {
     /// The virtual start time of the queue's next request. It grows with the work that the queue has received, in seats
     /// × nanoseconds. The level serves the queue with the lowest value.
     pub start: u64,
-    /// The time since which the oldest request has exceeded the target.
-    late_since: Option<Instant>,
+    /// The time since which the oldest request has exceeded the target, and the length of the queue at that time.
+    late_since: Option<(Instant, usize)>,
     /// Set when the target was exceeded for a whole interval. It stays set until the queue is empty.
     overloaded: bool,
 }
@@ -77,8 +77,11 @@ impl Queue {
             self.late_since = None;
             return None;
         }
-        let late_since = *self.late_since.get_or_insert(now);
-        self.overloaded |= now.saturating_duration_since(late_since) >= codel.interval;
+        let (late_since, len) = *self.late_since.get_or_insert((now, self.waiting.len()));
+        // A queue that does not grow holds a burst, or clients that wait for their responses. All of them are served in
+        // order, while the oldest would time out behind the newest.
+        let is_overload = codel.drops || self.waiting.len() > len + len / 2;
+        self.overloaded |= is_overload && now.saturating_duration_since(late_since) >= codel.interval;
         if codel.drops { self.evict() } else { None }
     }
 

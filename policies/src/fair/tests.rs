@@ -233,6 +233,31 @@ fn an_overloaded_queue_serves_the_newest_and_sheds_the_oldest_until_it_was_empty
 }
 
 #[test]
+fn by_default_clients_that_wait_for_their_responses_are_served_in_order() {
+    let spec = policy::Level { queues: 1, hand_size: 1, ..default_level("a") };
+    let (begin, mut scheduler) = (start(), Scheduler::new(&[spec], 1));
+    let mut running = admit(&mut scheduler, begin, entry(0, 1, 1));
+    // Each of them waits for a second.
+    let mut waiting: Vec<Ticket> = (0..100).map(|_| queue(&mut scheduler, begin, entry(0, 1, 1))).collect();
+    for now in (1..500).map(|step| begin + step * 10 * MS) {
+        waiting.push(queue(&mut scheduler, now, entry(0, 1, 1)));
+        scheduler.finish(now, running);
+        running = waiting.remove(0);
+        assert_eq!(poll(&mut scheduler, now), [WakeOutcome::Admitted(running)]);
+    }
+}
+
+#[test]
+fn a_queue_takes_fewer_large_requests() {
+    let spec = policy::Level { queues: 1, hand_size: 1, ..default_level("a") };
+    for (bytes, expected) in [(100, 4096), (32 << 10, 1024), (1 << 20, 512)] {
+        let mut scheduler = Scheduler::new(std::slice::from_ref(&spec), 1);
+        let outcomes = (0..5000).map(|_| scheduler.enqueue(start(), SeatRequest { bytes, ..entry(0, 1, 1) }));
+        assert_eq!(outcomes.filter(|outcome| matches!(outcome, EnqueueOutcome::Queued(_))).count(), expected);
+    }
+}
+
+#[test]
 fn a_full_queue_rejects_and_a_full_overloaded_one_drops_its_oldest() {
     let spec = policy::Level { queues: 1, hand_size: 1, queue_length: 2, ..level("a", 1) };
     let (now, mut scheduler) = (start(), Scheduler::new(&[spec], 1));

@@ -156,6 +156,16 @@ async fn b37_a_read_sees_writes_through_another_gateway() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_confined_mirror_has_no_other_keys_although_they_fit() {
+    let etcd = FakeEtcd::new();
+    etcd.put_all(["own/1", "other/1"].map(str::to_owned).into_iter(), "v");
+    let mirror = MirrorConfig { prefixes: vec!["own/".into()], is_confined: true, ..MirrorConfig::default() };
+    let setup = Setup::over(etcd, mirror).await;
+    assert_eq!((setup.get("own/1").await.count, setup.get("other/1").await.count), (1, 1));
+    assert_eq!((setup.served("hit"), setup.served("uncovered")), (1.0, 1.0));
+}
+
+#[tokio::test(start_paused = true)]
 async fn reads_of_unmirrored_keys_are_forwarded() {
     let etcd = FakeEtcd::new();
     for at in 0..100 {
