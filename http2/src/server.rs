@@ -38,7 +38,7 @@ const FRAMES_AT_ONCE: usize = 128;
 const RECENTLY_RESET_MAX: usize = 256;
 /// Maximum number of streams of which only the head has arrived. Further streams are refused. A client can open such
 /// streams at almost no cost. But Node and Python also send the heads of all new calls before their messages.
-const HEAD_ONLY_STREAMS_MAX: usize = 12_000;
+const HEAD_ONLY_STREAMS_MAX: usize = 8_000;
 /// Above this number of such streams, a handler is called only when its message arrives. A head takes far less memory.
 const HEAD_ONLY_HANDLERS_MAX: usize = 1000;
 /// For each such number of bytes that a client has sent in DATA frames, one more of those streams is allowed. A client

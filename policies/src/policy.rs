@@ -156,7 +156,8 @@ pub struct Level {
     pub codel: Codel,
 }
 
-/// The condition under which a queue counts as overloaded. It then serves the newest request first.
+/// The condition under which a queue counts as overloaded. It then serves the newest request first, and drops requests
+/// that have waited for `target`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Codel {
     /// A wait up to this time does not mean overload. With a small target, waits stay short. But clients that wait for
@@ -164,8 +165,9 @@ pub struct Codel {
     pub target: Duration,
     /// The time for which waits must exceed the target.
     pub interval: Duration,
-    /// True if an overloaded queue also drops the requests that have waited for `target`.
-    pub drops: bool,
+    /// True if the queue must also have grown by half since the target was exceeded. A queue that does not grow holds a
+    /// burst, or clients that wait for their responses, and can serve all of them.
+    pub needs_growth: bool,
 }
 
 /// A quota for the data under a prefix. The terms are those of Kubernetes' ResourceQuota.

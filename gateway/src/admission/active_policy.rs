@@ -42,9 +42,12 @@ impl ActivePolicy {
         // Measured limits describe the upstream, not the policy, so the new policy starts with them.
         let reads = seats(previous.map_or(READS, |previous| previous.reads.seats().0));
         let writes = seats(previous.map_or(WRITES, |previous| previous.writes.seats().0));
-        // Long requests always find a queue, so serving the newest first would only let the oldest time out.
+        // These seats are so few that a queue is no sign of overload, unless the policy says so.
         let mut in_order = levels.clone();
-        in_order.iter_mut().filter(|level| !level.codel.drops).for_each(|level| level.codel.target = level.max_wait);
+        in_order
+            .iter_mut()
+            .filter(|level| level.codel.needs_growth)
+            .for_each(|level| level.codel.target = level.max_wait);
         let [long_writes, long_scans] = [LONG_WRITES, LONG_SCANS].map(|seats| {
             Seats::new(&in_order, GradientConfig { initial: seats, min: seats, max: seats, ..Default::default() })
         });

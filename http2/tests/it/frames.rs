@@ -67,7 +67,7 @@ async fn expect_100_continue_gets_an_interim_response() {
 
 #[tokio::test(start_paused = true)]
 async fn head_only_streams_have_their_own_limit() {
-    const STREAMS: u32 = 12_500;
+    const STREAMS: u32 = 8_500;
     let settings = server::ServerSettings { max_concurrent_streams: u32::MAX, ..server_settings() };
     // The bytes of the first stream, those of all others, and the streams that are refused.
     for (first, rest, refused) in [(&b""[..], &b""[..], 500), (b"abc", b"abc", 0), (&[0; 16_000], b"", 0)] {

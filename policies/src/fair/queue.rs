@@ -69,8 +69,8 @@ impl Queue {
         self.waiting.remove(at).inspect(|waiting| self.left(waiting))
     }
 
-    /// Checks the oldest request. Removes it if the queue is overloaded, `codel` drops, and the request has waited longer
-    /// than the target.
+    /// Checks the oldest request. Removes it if the queue is overloaded and the request has waited longer than the
+    /// target.
     pub fn shed(&mut self, now: Instant, codel: Codel) -> Option<QueuedRequest> {
         let oldest = self.waiting.front()?;
         if now.saturating_duration_since(oldest.since) <= codel.target {
@@ -78,11 +78,9 @@ impl Queue {
             return None;
         }
         let (late_since, len) = *self.late_since.get_or_insert((now, self.waiting.len()));
-        // A queue that does not grow holds a burst, or clients that wait for their responses. All of them are served in
-        // order, while the oldest would time out behind the newest.
-        let is_overload = codel.drops || self.waiting.len() > len + len / 2;
+        let is_overload = !codel.needs_growth || self.waiting.len() > len + len / 2;
         self.overloaded |= is_overload && now.saturating_duration_since(late_since) >= codel.interval;
-        if codel.drops { self.evict() } else { None }
+        self.evict()
     }
 
     /// Removes the oldest request if the queue is overloaded.

@@ -9,7 +9,7 @@ const MS: Duration = Duration::from_millis(1);
 
 /// A level with these shares, and queues as in Kubernetes.
 fn level(name: &str, shares: u32) -> policy::Level {
-    let codel = Codel { target: 50 * MS, interval: 100 * MS, drops: true };
+    let codel = Codel { target: 50 * MS, interval: 100 * MS, needs_growth: false };
     policy::Level { exempt: false, shares, queues: 64, hand_size: 6, codel, ..default_level(name) }
 }
 

@@ -59,8 +59,9 @@ fn default_identity() -> Vec<IdentitySource> {
 const HAND_SIZE: u32 = 6;
 
 /// The default for CoDel. A thousand clients that each wait for their responses can cause each other this delay, so it
-/// does not mean overload. It drops nothing, because a burst may be served within `maxWait`.
-const CODEL: Codel = Codel { target: Duration::from_millis(250), interval: Duration::from_millis(250), drops: false };
+/// does not mean overload.
+const CODEL: Codel =
+    Codel { target: Duration::from_millis(250), interval: Duration::from_millis(250), needs_growth: true };
 
 impl LevelSpec {
     /// A level with only a name.
@@ -81,7 +82,8 @@ impl LevelSpec {
 
     pub(crate) fn resolve(&self) -> Level {
         let queues = self.queues.unwrap_or(64);
-        let codel = self.codel.map(|codel| Codel { target: codel.target.0, interval: codel.interval.0, drops: true });
+        let codel =
+            self.codel.map(|codel| Codel { target: codel.target.0, interval: codel.interval.0, needs_growth: false });
         Level {
             name: self.name.clone(),
             exempt: self.exempt,
