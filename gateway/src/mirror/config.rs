@@ -13,7 +13,7 @@ pub use crate::own_calls::credentials::Credentials;
 pub struct MirrorConfig {
     /// If all keys do not fit into the mirror, only keys with these prefixes are mirrored.
     pub prefixes: Vec<Bytes>,
-    /// True if only the keys with `prefixes` are mirrored, even if all would fit.
+    /// True if only the keys with `prefixes` are mirrored, even if all would fit. An old upstream cannot do that.
     pub is_confined: bool,
     /// Approximate memory limit for the mirror, including its history. If it is too small, the upstream must answer
     /// everything.

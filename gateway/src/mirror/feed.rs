@@ -176,6 +176,12 @@ impl MirrorFeed {
                     self.drop_mirror().await;
                     continue;
                 }
+                FeedError::TooOld if self.config.is_confined => {
+                    tracing::warn!("mirroring all keys instead, including those outside the namespace");
+                    (self.config.is_confined, self.is_reduced) = (false, false);
+                    self.drop_mirror().await;
+                    continue;
+                }
                 FeedError::File(_) => {
                     self.file_failures += 1;
                     self.drop_mirror().await;

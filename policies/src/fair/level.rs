@@ -133,8 +133,8 @@ impl LevelState {
         self.queues[queue as usize].len() < self.queue_length.min(length_by_memory(bytes))
     }
 
-    /// Drops the oldest request of an overloaded queue to make room for one of `bytes`. Such a queue serves the newest first, so the
-    /// oldest would not be served.
+    /// Drops the oldest request of an overloaded queue to make room for one of `bytes`. Such a queue serves the newest
+    /// first, so the oldest would not be served.
     pub fn evict(&mut self, at: u32, bytes: usize) -> Option<QueuedRequest> {
         let queue = Some(&mut self.queues[at as usize]).filter(|queue| queue.len() <= length_by_memory(bytes))?;
         let evicted = queue.evict()?;
