@@ -165,7 +165,7 @@ pub struct Codel {
     pub target: Duration,
     /// The time for which waits must exceed the target.
     pub interval: Duration,
-    /// True if the queue must also have grown by half since the target was exceeded. A queue that does not grow holds a
+    /// True if the queue must also have grown by half or overflowed since the target was exceeded. Otherwise it holds a
     /// burst, or clients that wait for their responses, and can serve all of them.
     pub needs_growth: bool,
 }

@@ -38,6 +38,7 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use forebay_keyspace::mirror::{Desync, Mirror, MirrorLoader, Ranges};
 use forebay_proto::{
+    Error,
     etcdserverpb::{StatusRequest, StatusResponse},
     methods::STATUS,
 };
@@ -179,6 +180,7 @@ impl MirrorFeed {
                 FeedError::TooOld if self.config.is_confined => {
                     tracing::warn!("mirroring all keys instead, including those outside the namespace");
                     (self.config.is_confined, self.is_reduced) = (false, false);
+                    self.config.prefixes.clear();
                     self.drop_mirror().await;
                     continue;
                 }
@@ -391,7 +393,7 @@ impl MirrorFeed {
         let ranges = self.ranges();
         let MirrorFeed { state, gateway_user, .. } = self;
         gateway_user.authenticate(&state.caller).await?;
-        if !ranges.is_all() && !has_reliable_progress(upstream_version(state, gateway_user.identity()).await?) {
+        if !ranges.is_all() && !can_mirror_prefixes(state, gateway_user.identity()).await? {
             return Err(FeedError::TooOld);
         }
         let read_check = ReadCheck { range: tail::own_range(state, gateway_user.identity(), &ranges), revision: 0 };
@@ -415,18 +417,22 @@ impl MirrorFeed {
     }
 }
 
-/// Returns the upstream's version. Right after a start, this waits for the first health check. That has no
-/// user, so with auth it may learn no version.
-async fn upstream_version(state: &MirrorState, identity: &CallerIdentity) -> Result<(u32, u32, u32), FeedError> {
+/// Returns true if the upstream's version allows a mirror of prefixes. Right after a start, this waits for the first
+/// health check. That has no user, so with auth it may learn no version.
+async fn can_mirror_prefixes(state: &MirrorState, identity: &CallerIdentity) -> Result<bool, FeedError> {
     let until = Instant::now() + VERSION_WAIT_MAX;
     while state.caller.upstream().version().is_none() && Instant::now() < until {
         time::sleep(PAUSE).await;
     }
     if let Some(version) = state.caller.upstream().version() {
-        return Ok(version);
+        return Ok(has_reliable_progress(version));
     }
-    let status: StatusResponse = state.caller.unary(STATUS, &StatusRequest {}, identity, VERSION_WAIT_MAX).await?;
-    Ok(version::parse(&status.version))
+    match state.caller.unary::<StatusResponse>(STATUS, &StatusRequest {}, identity, VERSION_WAIT_MAX).await {
+        Ok(status) => Ok(has_reliable_progress(version::parse(&status.version))),
+        // The releases that are too old tell their status to everyone.
+        Err(denied) if denied.message() == Error::PermissionDenied.message() => Ok(true),
+        Err(failed) => Err(failed.into()),
+    }
 }
 
 /// Runs work that waits for the disk.

@@ -83,6 +83,11 @@ impl Queue {
         self.evict()
     }
 
+    /// Notes that a request found no room. If the queue is late, this counts as growth.
+    pub fn note_full(&mut self) {
+        self.late_since = self.late_since.map(|(since, _)| (since, 0));
+    }
+
     /// Removes the oldest request if the queue is overloaded.
     pub fn evict(&mut self) -> Option<QueuedRequest> {
         if !self.overloaded {

@@ -248,6 +248,18 @@ fn by_default_clients_that_wait_for_their_responses_are_served_in_order() {
 }
 
 #[test]
+fn by_default_a_queue_that_overflows_while_it_is_late_is_overloaded() {
+    let spec = policy::Level { queues: 1, hand_size: 1, queue_length: 2, ..default_level("a") };
+    let (begin, mut scheduler) = (start(), Scheduler::new(&[spec], 1));
+    admit(&mut scheduler, begin, entry(0, 1, 1));
+    let [oldest, _] = [(); 2].map(|()| queue(&mut scheduler, begin, entry(0, 1, 1)));
+    assert!([300, 600].into_iter().all(|ms| poll(&mut scheduler, begin + ms * MS).is_empty()));
+    let now = begin + 700 * MS;
+    assert_eq!(scheduler.enqueue(now, entry(0, 1, 1)), EnqueueOutcome::Rejected(RejectReason::QueueFull));
+    assert_eq!(poll(&mut scheduler, now)[0], WakeOutcome::Rejected(oldest, RejectReason::Overloaded));
+}
+
+#[test]
 fn a_queue_takes_fewer_large_requests() {
     let spec = policy::Level { queues: 1, hand_size: 1, ..default_level("a") };
     for (bytes, expected) in [(100, 4096), (32 << 10, 1024), (1 << 20, 512)] {

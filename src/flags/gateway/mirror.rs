@@ -30,7 +30,11 @@ pub(super) fn validate(s: &GatewaySettings) -> Result<Option<MirrorFlags>, Probl
     })?;
     let progress_interval = server::progress_interval(s.watch_progress_notify_interval);
     // Keys outside a namespace belong to others, and no client can read them.
-    let prefixes = if s.mirror_prefix.is_empty() { std::slice::from_ref(&s.namespace) } else { &s.mirror_prefix };
+    let prefixes = if s.mirror_prefix.iter().all(String::is_empty) {
+        std::slice::from_ref(&s.namespace)
+    } else {
+        &s.mirror_prefix
+    };
     let prefixes = prefixes.iter().filter(|prefix| !prefix.is_empty()).cloned().collect();
     let dir = (s.mirror == "on" && !s.tls.data_dir.is_empty()).then(|| PathBuf::from(&s.tls.data_dir).join("mirror"));
     let rechecks_watches = s.recheck_watch_permissions;
