@@ -3,7 +3,7 @@
 //! Pings, settings, window updates, resets and empty data frames all cause work. A normal client sends them together
 //! with requests, and gets responses. A flooding client sends nothing else. So the bytes of these frames fill a bucket.
 //! It empties with time, and with the responses that we send. When it is full, the connection is ended. A stream that
-//! is refused because too many are open also fills the bucket, because the client knows the limit.
+//! is refused because too many are open also fills the bucket.
 //!
 //! In addition, there is grpc-go's rule for keepalive pings. If a client sends three pings too early, without a
 //! response in between, the connection is ended with the reason `too_many_pings`. Unlike in grpc-go, it does not matter
@@ -87,9 +87,10 @@ impl FloodGuard {
         Ok(())
     }
 
-    /// Charges a stream that was refused because too many are open.
-    pub(crate) fn refused(&mut self, now: Instant) -> Result<(), ConnectionFault> {
-        self.charge(REFUSED, now)
+    /// Charges a stream that was refused because too many are open. If our settings do not state that limit, the client
+    /// is not at fault, and pays only for the reset.
+    pub(crate) fn refused(&mut self, is_limit_known: bool, now: Instant) -> Result<(), ConnectionFault> {
+        self.charge(if is_limit_known { REFUSED } else { RESET }, now)
     }
 
     /// Charges a stream that the client has reset `after` this time. Its RST_STREAM frame was already charged.
@@ -212,7 +213,7 @@ mod tests {
         let mut flood_guard = FloodGuard::new(now, NEVER_TOO_OFTEN);
         let taken = (0..100_000)
             .take_while(|_| {
-                let goes_on = flood_guard.refused(now).is_ok();
+                let goes_on = flood_guard.refused(true, now).is_ok();
                 flood_guard.sent(head(3, 0, 4));
                 goes_on && flood_guard.received(head(HEADERS, 0, 50), now).is_ok()
             })

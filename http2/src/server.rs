@@ -1,7 +1,7 @@
 //! The server side of a connection.
 
 use std::{
-    collections::VecDeque,
+    collections::{BTreeSet, VecDeque},
     io,
     panic::{AssertUnwindSafe, catch_unwind},
     pin::Pin,
@@ -39,7 +39,7 @@ const RECENTLY_RESET_MAX: usize = 256;
 /// Maximum number of streams of which only the head has arrived. Further streams are refused. A client can open such
 /// streams at almost no cost. But Node and Python also send the heads of all new calls before their messages.
 const HEAD_ONLY_STREAMS_MAX: usize = 8_000;
-/// Above this number of such streams, a handler is called only when its message arrives. A head takes far less memory.
+/// Above this number of such streams, a handler waits for its message. A head alone takes far less memory.
 const HEAD_ONLY_HANDLERS_MAX: usize = 1000;
 /// For each such number of bytes that a client has sent in DATA frames, one more of those streams is allowed. A client
 /// that has used up the connection's window still sends the heads of new calls, and their messages follow later.
@@ -82,6 +82,8 @@ pub struct Connection<S, H, F, B> {
     /// Slots whose request has arrived since the last frames were processed, and may be incomplete. See
     /// [`ResponseState::Deferred`].
     deferred: VecDeque<usize>,
+    /// Slots whose handler was not called because of [`HEAD_ONLY_HANDLERS_MAX`]. Their stream may have ended since.
+    parked: BTreeSet<usize>,
     /// Number of responses that are being created.
     running_handlers: usize,
     /// Number of streams of which only the head has arrived, see [`ServerStream::is_head_only`].
@@ -177,6 +179,7 @@ where
             streams: Streams::new(0),
             ready_streams: ReadyStreams::default(),
             deferred: VecDeque::new(),
+            parked: BTreeSet::new(),
             running_handlers: 0,
             head_only_streams: 0,
             has_delayed_write: false,
@@ -332,10 +335,11 @@ where
         }
         self.last_stream_id = id;
         let head_only_max = HEAD_ONLY_STREAMS_MAX + self.wire.received_data_bytes() / BYTES_PER_HEAD_ONLY_STREAM;
-        if self.streams.len() >= self.streams_max || self.head_only_streams >= head_only_max {
+        let is_limit_known = self.streams.len() >= self.streams_max;
+        if is_limit_known || self.head_only_streams >= head_only_max {
             let now = self.wire.now();
             self.reset(id, Reason::REFUSED_STREAM);
-            return self.wire.flood_guard().map_or(Ok(()), |flood_guard| flood_guard.refused(now));
+            return self.wire.flood_guard().map_or(Ok(()), |flood_guard| flood_guard.refused(is_limit_known, now));
         }
         if fields.is_too_long() {
             self.wire.write_response(id, StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, &HeaderMap::new(), true);
@@ -457,6 +461,21 @@ where
             self.poll_or_wake(slot);
         }
         Ok(())
+    }
+
+    /// Calls the handlers of incomplete requests. A client may wait for the response's head before it sends data.
+    fn call_deferred_handlers(&mut self) {
+        let has_room = self.head_only_streams <= HEAD_ONLY_HANDLERS_MAX;
+        if has_room && !self.parked.is_empty() {
+            self.deferred.extend(std::mem::take(&mut self.parked));
+        }
+        while let Some(slot) = self.deferred.pop_front() {
+            if !has_room && self.streams.get(slot).is_some_and(|stream| stream.is_head_only) {
+                self.parked.insert(slot);
+            } else if self.call_handler(slot) {
+                self.poll_or_wake(slot);
+            }
+        }
     }
 
     /// Calls the handler, if this was not done yet. Returns false otherwise.
@@ -659,12 +678,7 @@ where
                 _ => {}
             }
             let mut made_progress = this.process_frames();
-            while let Some(slot) = this.deferred.pop_front() {
-                let is_head_only = this.streams.get(slot).is_some_and(|stream| stream.is_head_only);
-                if !(is_head_only && this.head_only_streams > HEAD_ONLY_HANDLERS_MAX) && this.call_handler(slot) {
-                    this.poll_or_wake(slot);
-                }
-            }
+            this.call_deferred_handlers();
             if !made_progress && !this.wire.is_overfull() {
                 match this.wire.poll_read(cx) {
                     Poll::Ready(Ok(0)) => return Poll::Ready(Ok(())),

@@ -67,15 +67,28 @@ async fn expect_100_continue_gets_an_interim_response() {
 
 #[tokio::test(start_paused = true)]
 async fn head_only_streams_have_their_own_limit() {
-    const STREAMS: u32 = 8_500;
+    const STREAMS: u32 = 20_000;
     let settings = server::ServerSettings { max_concurrent_streams: u32::MAX, ..server_settings() };
     // The bytes of the first stream, those of all others, and the streams that are refused.
-    for (first, rest, refused) in [(&b""[..], &b""[..], 500), (b"abc", b"abc", 0), (&[0; 16_000], b"", 0)] {
-        let call = |id| [frame(1, 4, id, POST), frame(0, 0, id, if id == 1 { first } else { rest })].concat();
+    for (first, rest, refused) in [(&b""[..], &b""[..], 12_000), (b"abc", b"abc", 0), (&[0; 16_000], b"", 10_999)] {
+        // Empty DATA frames do not count as data. Too many of them would be a flood.
+        let data = |id, data: &[u8]| if data.is_empty() && id > 4000 { Vec::new() } else { frame(0, 0, id, data) };
+        let call = |id| [frame(1, 4, id, POST), data(id, if id == 1 { first } else { rest })].concat();
         let said = exchange(settings.clone(), (0..STREAMS).flat_map(|number| call(2 * number + 1))).await;
         let resets = frames(&said).iter().filter(|(kind, _, _, reason)| (*kind, *reason) == (3, &[0, 0, 0, 7])).count();
         assert_eq!(resets, refused);
+        assert!(frames(&said).iter().all(|(kind, ..)| *kind != 7), "no GOAWAY");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stream_without_data_is_answered_after_a_burst_of_heads() {
+    const STREAMS: u32 = 2_000;
+    let settings = server::ServerSettings { max_concurrent_streams: u32::MAX, ..server_settings() };
+    let (ids, idle) = (|| (0..STREAMS).map(|number| 2 * number + 1), 2 * STREAMS + 1);
+    let heads = ids().chain([idle]).flat_map(|id| frame(1, 4, id, POST));
+    let said = exchange(settings, heads.chain(ids().flat_map(|id| frame(0, 1, id, b"abc")))).await;
+    assert!(frames(&said).iter().any(|(kind, _, id, _)| (*kind, *id) == (1, idle)));
 }
 
 /// Sends frames on a new connection, and returns what the server says meanwhile and afterwards.
