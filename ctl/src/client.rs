@@ -8,6 +8,7 @@ mod error;
 mod greeting;
 mod keep_alive;
 mod links;
+pub mod stubs;
 #[cfg(test)]
 mod tests;
 mod watch;
@@ -19,18 +20,14 @@ use std::{
     time::{Duration, Instant},
 };
 
-use forebay_proto::{
-    Error as Known,
-    etcdserverpb::{AuthenticateRequest, auth_client::AuthClient},
-};
+use forebay_proto::{Error as Known, etcdserverpb::AuthenticateRequest};
 use prost::Message;
 use tonic::{
     Code, Request, Response, Status, Streaming,
     metadata::{Ascii, MetadataValue},
-    transport::Channel,
 };
 
-use self::{error::LostRequest, links::Links};
+use self::{error::LostRequest, links::Links, stubs::LimitedChannel};
 pub use self::{
     error::{Error, is_http_not_found},
     keep_alive::KeepAlive,
@@ -120,7 +117,7 @@ impl Client {
             Login::User { name, password } => {
                 let ask = AuthenticateRequest { name: name.clone(), password: password.clone() };
                 let answered = Box::pin(self.attempts(RetryPolicy::Never, until, ask, async |channel, ask| {
-                    AuthClient::new(channel).authenticate(requiring_leader(ask, requires_leader)).await
+                    stubs::auth(channel).authenticate(requiring_leader(ask, requires_leader)).await
                 }));
                 match answered.await {
                     Ok(answer) => answer.token,
@@ -147,16 +144,22 @@ impl Client {
         send: S,
     ) -> Result<ResponseStream<A>, Error>
     where
-        S: AsyncFnOnce(Channel, Request<Q>) -> Result<Response<Streaming<A>>, Status>,
+        S: AsyncFnOnce(LimitedChannel, Request<Q>) -> Result<Response<Streaming<A>>, Status>,
     {
         if self.logged_in_at.get().elapsed() > TOKEN_AGE_MAX {
             self.log_in(until, requires_leader).await?;
         }
-        let (link, channel) = self.links.ready(until).await?;
+        let (link, channel) = self.ready(until).await?;
         match within(until, send(channel, requiring_leader(self.request(ask), requires_leader))).await? {
             Ok(answer) => Ok(ResponseStream { link, stream: answer.into_inner() }),
             Err(status) => Err(self.failed(link, &status)),
         }
+    }
+
+    /// Waits for a working connection. Returns it with its number.
+    async fn ready(&self, until: Option<Instant>) -> Result<(usize, LimitedChannel), Error> {
+        let (link, channel) = self.links.ready(until).await?;
+        Ok((link, LimitedChannel { channel, receive_max: self.settings.receive_max }))
     }
 
     /// Returns the next message of a stream, or `None` at its end.
@@ -189,7 +192,7 @@ impl Client {
     pub async fn call<Q, A, S>(&self, repeat: RetryPolicy, until: Option<Instant>, ask: Q, send: S) -> Result<A, Error>
     where
         Q: Message + Clone,
-        S: AsyncFn(Channel, Request<Q>) -> Result<Response<A>, Status>,
+        S: AsyncFn(LimitedChannel, Request<Q>) -> Result<Response<A>, Status>,
     {
         let mut has_logged_in = false;
         loop {
@@ -212,7 +215,7 @@ impl Client {
     async fn attempts<Q, A, S>(&self, repeat: RetryPolicy, until: Option<Instant>, ask: Q, send: S) -> Result<A, Error>
     where
         Q: Message + Clone,
-        S: AsyncFn(Channel, Request<Q>) -> Result<Response<A>, Status>,
+        S: AsyncFn(LimitedChannel, Request<Q>) -> Result<Response<A>, Status>,
     {
         let size = ask.encoded_len();
         if size > self.settings.send_max {
@@ -222,7 +225,7 @@ impl Client {
         let majority = self.settings.endpoints.len() / 2 + 1;
         let mut attempt = 0;
         loop {
-            let (link, channel) = self.links.ready(until).await?;
+            let (link, channel) = self.ready(until).await?;
             let answered = within(until, send(channel, self.request(ask.clone()))).await?;
             let error = match answered {
                 Ok(answer) => return Ok(answer.into_inner()),

@@ -7,12 +7,12 @@ use std::{
 
 use forebay_proto::{
     Error as Known,
-    etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse, lease_client::LeaseClient},
+    etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse},
 };
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 
-use super::{Client, Error, ResponseStream};
+use super::{Client, Error, ResponseStream, stubs};
 
 /// Pause after a stream has broken.
 const PAUSE: Duration = Duration::from_millis(500);
@@ -89,14 +89,11 @@ impl KeepAlive {
                 let (sender, asks) = mpsc::unbounded_channel();
                 // Send a request first, because servers return no response headers before that.
                 let _ = sender.send(ask);
-                let (receive_max, requires_leader) = (self.client.settings.receive_max, self.requires_leader);
                 let opened = self.client.open(
                     None,
-                    requires_leader,
+                    self.requires_leader,
                     UnboundedReceiverStream::new(asks),
-                    async |channel, asks| {
-                        LeaseClient::new(channel).max_decoding_message_size(receive_max).lease_keep_alive(asks).await
-                    },
+                    async |channel, asks| stubs::lease(channel).lease_keep_alive(asks).await,
                 );
                 none.insert((sender, opened.await?))
             }

@@ -12,7 +12,6 @@ use std::{
 use forebay_proto::etcdserverpb::{
     CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse,
     RangeRequest, RangeResponse, RangeStreamResponse, TxnRequest, TxnResponse,
-    kv_client::KvClient,
     kv_server::{Kv, KvServer},
 };
 use futures::Stream;
@@ -143,12 +142,12 @@ fn soon() -> Option<Instant> {
 }
 
 async fn range(client: &Rc<Client>, until: Option<Instant>) -> Result<RangeResponse, Error> {
-    let send = async |channel, ask| KvClient::new(channel).range(ask).await;
+    let send = async |channel, ask| stubs::kv(channel).range(ask).await;
     client.call(RetryPolicy::Safe, until, RangeRequest::default(), send).await
 }
 
 async fn put(client: &Rc<Client>, value: &'static str) -> Result<PutResponse, Error> {
-    let send = async |channel, ask| KvClient::new(channel).put(ask).await;
+    let send = async |channel, ask| stubs::kv(channel).put(ask).await;
     client.call(RetryPolicy::Never, soon(), PutRequest { value: value.into(), ..PutRequest::default() }, send).await
 }
 

@@ -5,15 +5,14 @@ use std::{rc::Rc, time::Duration};
 use forebay_proto::{
     Error as Known,
     etcdserverpb::{
-        WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse, watch_client::WatchClient,
-        watch_request::RequestUnion,
+        WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse, watch_request::RequestUnion,
     },
 };
 use tokio::sync::{broadcast, mpsc};
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::Code;
 
-use super::{Client, Error, ResponseStream};
+use super::{Client, Error, ResponseStream, stubs};
 
 /// Pause after a stream has broken.
 const PAUSE: Duration = Duration::from_millis(100);
@@ -112,12 +111,11 @@ impl WatchEvents {
             self.parts = None;
             let (sender, asks) = mpsc::unbounded_channel();
             let _ = sender.send(request(RequestUnion::CreateRequest(self.create.clone())));
-            let receive_max = self.client.settings.receive_max;
             let (asks, requires_leader) =
                 (UnboundedReceiverStream::new(asks), self.without_leader != WithoutLeader::Wait);
-            let opened = self.client.open(None, requires_leader, asks, async |channel, asks| {
-                WatchClient::new(channel).max_decoding_message_size(receive_max).watch(asks).await
-            });
+            let opened = self
+                .client
+                .open(None, requires_leader, asks, async |channel, asks| stubs::watch(channel).watch(asks).await);
             self.stream = Some((sender, opened.await?));
         }
         let (_, answers) = self.stream.as_mut().expect("invariant: it was opened above");

@@ -20,7 +20,7 @@ use tonic::{Request, Response, Status, transport::Channel};
 
 use crate::{
     call::{Call, without_timeout},
-    client::{Client, RetryPolicy},
+    client::{Client, RetryPolicy, stubs},
     outcome::{CommandResult, Failure},
     password,
     print::{ChangeResponse, HeaderOnly, Permissions, Roles},
@@ -38,7 +38,7 @@ where
     Q: Message + Clone,
     S: AsyncFn(AuthClient<Channel>, Request<Q>) -> Result<Response<A>, Status>,
 {
-    let send = async |channel, ask| send(AuthClient::new(channel), ask).await;
+    let send = async |channel, ask| send(stubs::auth(channel), ask).await;
     without_timeout(client.call(RetryPolicy::Safe, None, ask, send)).await
 }
 
@@ -51,7 +51,7 @@ where
     S: AsyncFn(AuthClient<Channel>, Request<Q>) -> Result<Response<A>, Status>,
 {
     let client = call.client().await?;
-    let send = async |channel, ask| send(AuthClient::new(channel), ask).await;
+    let send = async |channel, ask| send(stubs::auth(channel), ask).await;
     let answer = without_timeout(client.call(RetryPolicy::Never, None, ask, send)).await?;
     call.print(&ChangeResponse { sentence, answer })
 }
@@ -61,16 +61,16 @@ pub async fn enable(call: Rc<Call>) -> CommandResult {
     let client = call.client().await?;
     let until = call.deadline();
     let enable = async || {
-        let send = async |channel, ask| AuthClient::new(channel).auth_enable(ask).await;
+        let send = async |channel, ask| stubs::auth(channel).auth_enable(ask).await;
         client.call(RetryPolicy::Never, until, AuthEnableRequest {}, send).await
     };
     match enable().await {
         // The user root exists, and only its role is missing.
         Err(error) if error.is(Known::RootRoleNotExist) => {
             let root = || "root".to_owned();
-            let send = async |channel, ask| AuthClient::new(channel).role_add(ask).await;
+            let send = async |channel, ask| stubs::auth(channel).role_add(ask).await;
             client.call(RetryPolicy::Never, until, AuthRoleAddRequest { name: root() }, send).await?;
-            let send = async |channel, ask| AuthClient::new(channel).user_grant_role(ask).await;
+            let send = async |channel, ask| stubs::auth(channel).user_grant_role(ask).await;
             let ask = AuthUserGrantRoleRequest { user: root(), role: root() };
             client.call(RetryPolicy::Never, until, ask, send).await?;
             enable().await?;
@@ -83,7 +83,7 @@ pub async fn enable(call: Rc<Call>) -> CommandResult {
 pub async fn disable(call: Rc<Call>) -> CommandResult {
     words::<0>(&call, "auth disable command does not accept any arguments")?;
     let client = call.client().await?;
-    let send = async |channel, ask| AuthClient::new(channel).auth_disable(ask).await;
+    let send = async |channel, ask| stubs::auth(channel).auth_disable(ask).await;
     client.call(RetryPolicy::Never, call.deadline(), AuthDisableRequest {}, send).await?;
     Ok(screen::print_line("Authentication Disabled")?)
 }
@@ -91,7 +91,7 @@ pub async fn disable(call: Rc<Call>) -> CommandResult {
 pub async fn status(call: Rc<Call>) -> CommandResult {
     words::<0>(&call, "auth status command does not accept any arguments")?;
     let client = call.client().await?;
-    let send = async |channel, ask| AuthClient::new(channel).auth_status(ask).await;
+    let send = async |channel, ask| stubs::auth(channel).auth_status(ask).await;
     call.print(&client.call(RetryPolicy::Safe, call.deadline(), AuthStatusRequest {}, send).await?)
 }
 

@@ -8,7 +8,7 @@ use std::{
 
 use bytes::Bytes;
 use forebay_proto::{
-    etcdserverpb::{CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest, kv_client::KvClient},
+    etcdserverpb::{CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest},
     prefix_end,
 };
 use futures::future::join_all;
@@ -21,7 +21,7 @@ use tokio::{
 use super::endpoint::defragment_one;
 use crate::{
     call::{Call, connect},
-    client::{Client, Error, RetryPolicy},
+    client::{Client, Error, RetryPolicy, stubs},
     outcome::{CommandResult, Failure, status},
     screen::{self, Progress},
 };
@@ -67,7 +67,7 @@ async fn must_be_empty(client: &Client, prefix: &[u8], command: &str) -> Command
         ..RangeRequest::default()
     };
     let until = Some(Instant::now() + DURATION);
-    let send = async |channel, ask| KvClient::new(channel).range(ask).await;
+    let send = async |channel, ask| stubs::kv(channel).range(ask).await;
     let answer = client.call(RetryPolicy::Safe, until, ask, send).await?;
     if answer.kvs.is_empty() {
         return Ok(());
@@ -86,7 +86,7 @@ async fn write(clients: &[Rc<Client>], puts: mpsc::Receiver<PutRequest>, mut don
             loop {
                 let Some(put) = puts.lock().await.recv().await else { return };
                 let began = Instant::now();
-                let send = async |channel, ask| KvClient::new(channel).put(ask).await;
+                let send = async |channel, ask| stubs::kv(channel).put(ask).await;
                 let answered = client.call(RetryPolicy::Never, None, put, send).await;
                 // This cannot fail, because the receiver exists until all clients have ended.
                 let _ = sender.send((began.elapsed(), answered.err()));
@@ -120,12 +120,12 @@ fn put(prefix: &[u8], (key_len, value_len): (usize, usize)) -> PutRequest {
 async fn clean_up(call: &Call, client: &Client, prefix: &[u8]) -> Result<(), Error> {
     let ask = DeleteRangeRequest { key: Bytes::copy_from_slice(prefix), range_end: prefix_end(prefix), prev_kv: false };
     let soon = || Some(Instant::now() + CLEANUP);
-    let send = async |channel, ask| KvClient::new(channel).delete_range(ask).await;
+    let send = async |channel, ask| stubs::kv(channel).delete_range(ask).await;
     let revision = client.call(RetryPolicy::Never, soon(), ask, send).await?.header.map_or(0, |header| header.revision);
     if call.given.is("auto-compact") {
         print_line(&format!("Compacting with revision {revision}"));
         let ask = CompactionRequest { revision, physical: true };
-        let send = async |channel, ask| KvClient::new(channel).compact(ask).await;
+        let send = async |channel, ask| stubs::kv(channel).compact(ask).await;
         client.call(RetryPolicy::Never, soon(), ask, send).await?;
         print_line(&format!("Compacted with revision {revision}"));
     }

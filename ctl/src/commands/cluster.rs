@@ -5,13 +5,13 @@ use std::rc::Rc;
 use forebay_proto::etcdserverpb::{
     AlarmRequest, AlarmResponse, DowngradeRequest, MemberAddRequest, MemberListRequest, MemberPromoteRequest,
     MemberRemoveRequest, MemberUpdateRequest, MoveLeaderRequest, alarm_request::AlarmAction,
-    cluster_client::ClusterClient, downgrade_request::DowngradeAction, maintenance_client::MaintenanceClient,
+    downgrade_request::DowngradeAction,
 };
 
 use super::{endpoint, kv::is_serializable};
 use crate::{
     call::{Call, connect},
-    client::{Client, Error, RetryPolicy},
+    client::{Client, Error, RetryPolicy, stubs},
     go,
     outcome::{CommandResult, Failure, status},
     print::{ChangeResponse, Format, environment},
@@ -21,7 +21,7 @@ use crate::{
 pub async fn list(call: Rc<Call>) -> CommandResult {
     let ask = MemberListRequest { linearizable: !is_serializable(&call.given)? };
     let client = call.client().await?;
-    let send = async |channel, ask| ClusterClient::new(channel).member_list(ask).await;
+    let send = async |channel, ask| stubs::cluster(channel).member_list(ask).await;
     call.print(&client.call(RetryPolicy::Safe, call.deadline(), ask, send).await?)
 }
 
@@ -39,7 +39,7 @@ pub async fn add(call: Rc<Call>) -> CommandResult {
     let urls = peer_urls(&call)?;
     let client = call.client().await?;
     let ask = MemberAddRequest { peer_ur_ls: check_peer_urls(&call, &urls)?, is_learner: call.given.is("learner") };
-    let send = async |channel, ask| ClusterClient::new(channel).member_add(ask).await;
+    let send = async |channel, ask| stubs::cluster(channel).member_add(ask).await;
     let answer = client.call(RetryPolicy::Never, call.deadline(), ask, send).await?;
     let member = answer.member.clone().unwrap_or_default();
     let role = if member.is_learner { " as learner " } else { " " };
@@ -73,7 +73,7 @@ fn id(call: &Call) -> Result<u64, Failure> {
 pub async fn remove(call: Rc<Call>) -> CommandResult {
     let id = id(&call)?;
     let client = call.client().await?;
-    let send = async |channel, ask| ClusterClient::new(channel).member_remove(ask).await;
+    let send = async |channel, ask| stubs::cluster(channel).member_remove(ask).await;
     let answer = client.call(RetryPolicy::Never, call.deadline(), MemberRemoveRequest { id }, send).await?;
     let sentence = format!("Member {id:16x} removed from cluster {:16x}", cluster(answer.header.as_ref()));
     call.print(&ChangeResponse { sentence, answer })
@@ -83,7 +83,7 @@ pub async fn update(call: Rc<Call>) -> CommandResult {
     let id = id(&call)?;
     let peer_ur_ls = check_peer_urls(&call, &peer_urls(&call)?)?;
     let client = call.client().await?;
-    let send = async |channel, ask| ClusterClient::new(channel).member_update(ask).await;
+    let send = async |channel, ask| stubs::cluster(channel).member_update(ask).await;
     let answer = client.call(RetryPolicy::Never, call.deadline(), MemberUpdateRequest { id, peer_ur_ls }, send).await?;
     let sentence = format!("Member {id:16x} updated in cluster {:16x}", cluster(answer.header.as_ref()));
     call.print(&ChangeResponse { sentence, answer })
@@ -92,7 +92,7 @@ pub async fn update(call: Rc<Call>) -> CommandResult {
 pub async fn promote(call: Rc<Call>) -> CommandResult {
     let id = id(&call)?;
     let client = call.client().await?;
-    let send = async |channel, ask| ClusterClient::new(channel).member_promote(ask).await;
+    let send = async |channel, ask| stubs::cluster(channel).member_promote(ask).await;
     let answer = client.call(RetryPolicy::Never, call.deadline(), MemberPromoteRequest { id }, send).await?;
     let sentence = format!("Member {id:16x} promoted in cluster {:16x}", cluster(answer.header.as_ref()));
     call.print(&ChangeResponse { sentence, answer })
@@ -107,9 +107,7 @@ pub async fn alarm(
     alarm: i32,
 ) -> Result<AlarmResponse, Error> {
     let ask = AlarmRequest { action: action.into(), member_id, alarm };
-    client
-        .call(RetryPolicy::Safe, until, ask, async |channel, ask| MaintenanceClient::new(channel).alarm(ask).await)
-        .await
+    client.call(RetryPolicy::Safe, until, ask, async |channel, ask| stubs::maintenance(channel).alarm(ask).await).await
 }
 
 pub async fn alarms(call: Rc<Call>) -> CommandResult {
@@ -150,7 +148,7 @@ pub async fn move_leader(call: Rc<Call>) -> CommandResult {
         if status.header.is_none_or(|header| header.member_id != status.leader) {
             continue;
         }
-        let send = async |channel, ask| MaintenanceClient::new(channel).move_leader(ask).await;
+        let send = async |channel, ask| stubs::maintenance(channel).move_leader(ask).await;
         let answer = client.call(RetryPolicy::Safe, until, MoveLeaderRequest { target_id: target }, send).await?;
         let sentence = format!("Leadership transferred from {:x} to {target:x}", status.leader);
         return call.print(&ChangeResponse { sentence, answer });
@@ -191,7 +189,7 @@ fn check_peer_urls(call: &Call, urls: &str) -> Result<Vec<String>, Failure> {
 async fn change_version(call: &Call, action: DowngradeAction, version: String, what: &str) -> CommandResult {
     let client = call.client().await?;
     let ask = DowngradeRequest { action: action.into(), version };
-    let send = async |channel, ask| MaintenanceClient::new(channel).downgrade(ask).await;
+    let send = async |channel, ask| stubs::maintenance(channel).downgrade(ask).await;
     let answer = client.call(RetryPolicy::Never, call.deadline(), ask, send).await?;
     call.print(&ChangeResponse {
         sentence: format!("Downgrade {what} success, cluster version {}", answer.version),

@@ -13,8 +13,6 @@ use forebay_proto::{
         Compare, DeleteRangeRequest, LeaseGrantRequest, PutRequest, RangeRequest, RangeResponse, RequestOp, TxnRequest,
         TxnResponse, WatchCreateRequest,
         compare::{CompareResult, CompareTarget, TargetUnion},
-        kv_client::KvClient,
-        lease_client::LeaseClient,
         range_request::{SortOrder, SortTarget},
         request_op::Request,
         response_op::Response,
@@ -29,7 +27,7 @@ use tokio::{
 
 use crate::{
     call::{Call, os_string, wait_with_notice, without_timeout},
-    client::{Client, Error, KeepAlive, RetryPolicy, WatchEvents, WatchMessage, WithoutLeader},
+    client::{Client, Error, KeepAlive, RetryPolicy, WatchEvents, WatchMessage, WithoutLeader, stubs},
     outcome::{CommandResult, Failure, status},
     process,
 };
@@ -51,7 +49,7 @@ struct Session {
 impl Session {
     async fn begin(client: Rc<Client>, ttl: i64) -> Result<Session, Error> {
         let ask = LeaseGrantRequest { ttl, id: 0 };
-        let send = async |channel, ask| LeaseClient::new(channel).lease_grant(ask).await;
+        let send = async |channel, ask| stubs::lease(channel).lease_grant(ask).await;
         let lease = client.call(RetryPolicy::Safe, None, ask, send).await?.id;
         let (sender, is_over) = watch::channel(false);
         let mut renewals = KeepAlive::new(client.clone(), lease);
@@ -80,11 +78,11 @@ struct WaitingKey {
 }
 
 async fn txn(client: &Client, ask: TxnRequest) -> Result<TxnResponse, Error> {
-    client.call(RetryPolicy::Never, None, ask, async |channel, ask| KvClient::new(channel).txn(ask).await).await
+    client.call(RetryPolicy::Never, None, ask, async |channel, ask| stubs::kv(channel).txn(ask).await).await
 }
 
 async fn range(client: &Client, ask: RangeRequest) -> Result<RangeResponse, Error> {
-    client.call(RetryPolicy::Safe, None, ask, async |channel, ask| KvClient::new(channel).range(ask).await).await
+    client.call(RetryPolicy::Safe, None, ask, async |channel, ask| stubs::kv(channel).range(ask).await).await
 }
 
 fn key_only(key: &Bytes) -> RangeRequest {
@@ -164,7 +162,7 @@ impl WaitingKey {
 
     async fn leave(&self) -> Result<(), Error> {
         let ask = DeleteRangeRequest { key: self.key.clone(), ..DeleteRangeRequest::default() };
-        let send = async |channel, ask| KvClient::new(channel).delete_range(ask).await;
+        let send = async |channel, ask| stubs::kv(channel).delete_range(ask).await;
         self.client.call(RetryPolicy::Never, None, ask, send).await.map(drop)
     }
 }

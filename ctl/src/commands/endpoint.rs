@@ -9,8 +9,7 @@ use forebay_proto::{
     Error as Known, MEMBER_URLS_KEY,
     etcdserverpb::{
         AlarmType, DefragmentRequest, HashKvRequest, HashKvResponse, MemberListRequest, RangeRequest, StatusRequest,
-        StatusResponse, alarm_request::AlarmAction, cluster_client::ClusterClient, kv_client::KvClient,
-        maintenance_client::MaintenanceClient,
+        StatusResponse, alarm_request::AlarmAction,
     },
 };
 use futures::future::join_all;
@@ -19,7 +18,7 @@ use tonic::{Request, metadata::MetadataValue};
 use super::cluster;
 use crate::{
     call::{Call, connect, run_utl},
-    client::{Client, ClientSettings, Error, RetryPolicy},
+    client::{Client, ClientSettings, Error, RetryPolicy, stubs},
     go,
     outcome::{CommandResult, Failure, status},
     print::{EndpointHash, EndpointHealth, EndpointStatus},
@@ -53,7 +52,7 @@ async fn client_urls(call: &Call, client: &Client, skips_gateways: bool) -> Resu
         if skips_gateways {
             ask.metadata_mut().insert(MEMBER_URLS_KEY, MetadataValue::from_static("true"));
         }
-        ClusterClient::new(channel).member_list(ask).await
+        stubs::cluster(channel).member_list(ask).await
     };
     let ask = MemberListRequest { linearizable: true };
     let members = client.call(RetryPolicy::Safe, call.deadline(), ask, send).await.map_err(|error| {
@@ -96,7 +95,7 @@ async fn check_health(endpoint: String, settings: ClientSettings, patience: Dura
     let began = Instant::now();
     let until = Some(began + patience);
     let ask = RangeRequest { key: "health".into(), ..RangeRequest::default() };
-    let send = async |channel, ask| KvClient::new(channel).range(ask).await;
+    let send = async |channel, ask| stubs::kv(channel).range(ask).await;
     let answered = client.call(RetryPolicy::Safe, until, ask, send).await.map(drop);
     let took = format_duration(began.elapsed());
     let error = match answered {
@@ -123,7 +122,7 @@ async fn check_health(endpoint: String, settings: ClientSettings, patience: Dura
 }
 
 pub async fn ask_status(client: &Client, until: Option<Instant>) -> Result<StatusResponse, Error> {
-    let send = async |channel, ask| MaintenanceClient::new(channel).status(ask).await;
+    let send = async |channel, ask| stubs::maintenance(channel).status(ask).await;
     client.call(RetryPolicy::Safe, until, StatusRequest {}, send).await
 }
 
@@ -157,7 +156,7 @@ pub async fn status(call: Rc<Call>) -> CommandResult {
 pub async fn hash(call: Rc<Call>) -> CommandResult {
     let revision = call.given.int("rev");
     let ask = async |client: &Client, until| -> Result<HashKvResponse, Error> {
-        let send = async |channel, ask| MaintenanceClient::new(channel).hash_kv(ask).await;
+        let send = async |channel, ask| stubs::maintenance(channel).hash_kv(ask).await;
         client.call(RetryPolicy::Safe, until, HashKvRequest { revision }, send).await
     };
     let (answers, failed) = each(&call, "hash", ask).await?;
@@ -196,6 +195,6 @@ pub async fn defragment(call: Rc<Call>) -> CommandResult {
 
 /// Defragments the member to which the client is connected.
 pub async fn defragment_one(client: &Client, until: Option<Instant>) -> Result<(), Error> {
-    let send = async |channel, ask| MaintenanceClient::new(channel).defragment(ask).await;
+    let send = async |channel, ask| stubs::maintenance(channel).defragment(ask).await;
     client.call(RetryPolicy::Never, until, DefragmentRequest {}, send).await.map(drop)
 }

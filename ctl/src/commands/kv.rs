@@ -6,7 +6,6 @@ use bytes::Bytes;
 use forebay_proto::{
     etcdserverpb::{
         CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest, RangeResponse,
-        kv_client::KvClient,
         range_request::{SortOrder, SortTarget},
     },
     prefix_end,
@@ -15,7 +14,7 @@ use forebay_proto::{
 use crate::{
     arguments::ParsedArguments,
     call::Call,
-    client::{Client, Error, RetryPolicy},
+    client::{Client, Error, RetryPolicy, stubs},
     go,
     outcome::{CommandResult, Failure, status},
     print::Format,
@@ -37,9 +36,7 @@ pub async fn get(call: Rc<Call>) -> CommandResult {
     let answer = match given.is("stream") {
         true => range_stream(&client, ask).await?,
         false => {
-            let receive_max = client.settings.receive_max;
-            let send =
-                async |channel, ask| KvClient::new(channel).max_decoding_message_size(receive_max).range(ask).await;
+            let send = async |channel, ask| stubs::kv(channel).range(ask).await;
             client.call(RetryPolicy::Safe, until, ask, send).await?
         }
     };
@@ -57,9 +54,7 @@ pub async fn get(call: Rc<Call>) -> CommandResult {
 
 /// Sends a RangeStream request, and joins its messages to one response.
 async fn range_stream(client: &Client, ask: RangeRequest) -> Result<RangeResponse, Error> {
-    let receive_max = client.settings.receive_max;
-    let send =
-        async |channel, ask| KvClient::new(channel).max_decoding_message_size(receive_max).range_stream(ask).await;
+    let send = async |channel, ask| stubs::kv(channel).range_stream(ask).await;
     let mut pieces = client.open(None, false, ask, send).await?;
     let mut whole = RangeResponse::default();
     while let Some(piece) = client.next(&mut pieces).await? {
@@ -160,8 +155,7 @@ pub fn is_serializable(given: &ParsedArguments) -> Result<bool, Failure> {
 pub async fn put(call: Rc<Call>) -> CommandResult {
     let ask = put_request(&call.given, io::stdin())?;
     let client = call.client().await?;
-    let receive_max = client.settings.receive_max;
-    let send = async |channel, ask| KvClient::new(channel).max_decoding_message_size(receive_max).put(ask).await;
+    let send = async |channel, ask| stubs::kv(channel).put(ask).await;
     call.print(&client.call(RetryPolicy::Never, call.deadline(), ask, send).await?)
 }
 
@@ -202,9 +196,7 @@ pub fn put_request(given: &ParsedArguments, mut input: impl io::Read) -> Result<
 pub async fn delete(call: Rc<Call>) -> CommandResult {
     let ask = delete_request(&call.given).await?;
     let client = call.client().await?;
-    let receive_max = client.settings.receive_max;
-    let send =
-        async |channel, ask| KvClient::new(channel).max_decoding_message_size(receive_max).delete_range(ask).await;
+    let send = async |channel, ask| stubs::kv(channel).delete_range(ask).await;
     call.print(&client.call(RetryPolicy::Never, call.deadline(), ask, send).await?)
 }
 
@@ -244,7 +236,7 @@ pub async fn compact(call: Rc<Call>) -> CommandResult {
     let client = call.client().await?;
     let ask = CompactionRequest { revision, physical: call.given.is("physical") };
     client
-        .call(RetryPolicy::Never, call.deadline(), ask, async |channel, ask| KvClient::new(channel).compact(ask).await)
+        .call(RetryPolicy::Never, call.deadline(), ask, async |channel, ask| stubs::kv(channel).compact(ask).await)
         .await?;
     Ok(screen::print_line(&format!("compacted revision {revision}"))?)
 }

@@ -2,14 +2,12 @@
 
 use std::rc::Rc;
 
-use forebay_proto::etcdserverpb::{
-    LeaseGrantRequest, LeaseLeasesRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest, lease_client::LeaseClient,
-};
+use forebay_proto::etcdserverpb::{LeaseGrantRequest, LeaseLeasesRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest};
 use tokio::{sync::mpsc, task};
 
 use crate::{
     call::{Call, without_timeout},
-    client::{Error, KeepAlive, RetryPolicy},
+    client::{Error, KeepAlive, RetryPolicy, stubs},
     go,
     outcome::{CommandResult, Failure, status},
     print::{ChangeResponse, Format, LeaseTimeToLive},
@@ -25,7 +23,7 @@ pub async fn grant(call: Rc<Call>) -> CommandResult {
     let client = call.client().await?;
     let ask = LeaseGrantRequest { ttl, id: 0 };
     // This may be sent again. If it creates a second lease, that lease expires by itself.
-    let send = async |channel, ask| LeaseClient::new(channel).lease_grant(ask).await;
+    let send = async |channel, ask| stubs::lease(channel).lease_grant(ask).await;
     let answered = client.call(RetryPolicy::Safe, call.deadline(), ask, send).await;
     call.print(&answered.map_err(|error| failed("grant", &error))?)
 }
@@ -34,7 +32,7 @@ pub async fn revoke(call: Rc<Call>) -> CommandResult {
     let id = id(&call, "lease revoke command needs 1 argument")?;
     let client = call.client().await?;
     let ask = LeaseRevokeRequest { id };
-    let send = async |channel, ask| LeaseClient::new(channel).lease_revoke(ask).await;
+    let send = async |channel, ask| stubs::lease(channel).lease_revoke(ask).await;
     let answer =
         client.call(RetryPolicy::Safe, call.deadline(), ask, send).await.map_err(|error| failed("revoke", &error))?;
     call.print(&ChangeResponse { sentence: format!("lease {id:016x} revoked"), answer })
@@ -53,19 +51,14 @@ pub async fn remaining(call: Rc<Call>) -> CommandResult {
     let has_keys = call.given.is("keys");
     let client = call.client().await?;
     let ask = LeaseTimeToLiveRequest { id, keys: has_keys };
-    let receive_max = client.settings.receive_max;
-    let send = async |channel, ask| {
-        LeaseClient::new(channel).max_decoding_message_size(receive_max).lease_time_to_live(ask).await
-    };
+    let send = async |channel, ask| stubs::lease(channel).lease_time_to_live(ask).await;
     let answer = without_connection(without_timeout(client.call(RetryPolicy::Safe, None, ask, send)).await)?;
     call.print(&LeaseTimeToLive { answer, has_keys })
 }
 
 pub async fn list(call: Rc<Call>) -> CommandResult {
     let client = call.client().await?;
-    let receive_max = client.settings.receive_max;
-    let send =
-        async |channel, ask| LeaseClient::new(channel).max_decoding_message_size(receive_max).lease_leases(ask).await;
+    let send = async |channel, ask| stubs::lease(channel).lease_leases(ask).await;
     let answered = without_timeout(client.call(RetryPolicy::Safe, None, LeaseLeasesRequest {}, send)).await;
     call.print(&without_connection(answered)?)
 }

@@ -5,8 +5,7 @@ use std::{cell::Cell, rc::Rc, time::Duration};
 use bytes::Bytes;
 use forebay_proto::{
     etcdserverpb::{
-        DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest, kv_client::KvClient,
-        request_op::Request,
+        DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest, request_op::Request,
     },
     key_after,
     mvccpb::{Event, KeyValue, event::EventType},
@@ -16,7 +15,7 @@ use tokio::sync::mpsc::{self, UnboundedReceiver};
 
 use crate::{
     call::{Call, connect, login, without_timeout},
-    client::{Client, Error, RetryPolicy, WatchEvents, WatchMessage, WithoutLeader},
+    client::{Client, Error, RetryPolicy, WatchEvents, WatchMessage, WithoutLeader, stubs},
     host::TlsFiles,
     outcome::{CommandResult, Failure},
     screen::{self, Progress},
@@ -121,7 +120,7 @@ impl Mirror {
             while let Some(page) = pages.recv().await {
                 for KeyValue { key, value, .. } in page {
                     let put = PutRequest { key: self.renamed(&key), value, ..PutRequest::default() };
-                    let send = async |channel, ask| KvClient::new(channel).put(ask).await;
+                    let send = async |channel, ask| stubs::kv(channel).put(ask).await;
                     self.destination.call(RetryPolicy::Never, None, put, send).await?;
                     self.copied(&mut progress);
                 }
@@ -135,10 +134,8 @@ impl Mirror {
     async fn read_pages(&self, queue: mpsc::Sender<Vec<KeyValue>>) -> Result<UnboundedReceiver<WatchMessage>, Error> {
         let (key, range_end) = self.range();
         let mut ask = RangeRequest { key, range_end, limit: PAGE, ..RangeRequest::default() };
-        let receive_max = self.source.settings.receive_max;
         loop {
-            let send =
-                async |channel, ask| KvClient::new(channel).max_decoding_message_size(receive_max).range(ask).await;
+            let send = async |channel, ask| stubs::kv(channel).range(ask).await;
             let page = self.source.call(RetryPolicy::Safe, None, ask.clone(), send).await?;
             if ask.revision == 0 {
                 ask.revision = page.header.map_or(0, |header| header.revision);
@@ -172,7 +169,7 @@ impl Mirror {
                 for events in same.chunks(self.txn_ops_max) {
                     let success = events.iter().map(|event| self.operation(event)).collect();
                     let ask = TxnRequest { success, ..TxnRequest::default() };
-                    let send = async |channel, ask| KvClient::new(channel).txn(ask).await;
+                    let send = async |channel, ask| stubs::kv(channel).txn(ask).await;
                     self.destination.call(RetryPolicy::Never, None, ask, send).await?;
                     events.iter().for_each(|_| self.copied(&mut progress));
                 }

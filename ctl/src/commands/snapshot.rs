@@ -2,12 +2,12 @@
 
 use std::{path::PathBuf, rc::Rc};
 
-use forebay_proto::etcdserverpb::{SnapshotRequest, maintenance_client::MaintenanceClient};
+use forebay_proto::etcdserverpb::SnapshotRequest;
 use forebay_utl::{files, gotext::humane_bytes};
 
 use crate::{
     call::{Call, os_string, run_utl, wait_with_notice},
-    client::{Client, Error},
+    client::{Client, Error, stubs},
     outcome::{CommandResult, Failure, status},
     screen::{self, Progress},
     snapshot,
@@ -29,9 +29,7 @@ pub async fn save(call: Rc<Call>) -> CommandResult {
     let client = Client::new(call.settings(endpoints)?).await.map_err(|error| interrupted(&error))?;
     // A large snapshot takes long, so only an explicit `--command-timeout` applies.
     let until = if call.given.has("command-timeout") { call.deadline() } else { None };
-    let receive_max = client.settings.receive_max;
-    let send =
-        async |channel, ask| MaintenanceClient::new(channel).max_decoding_message_size(receive_max).snapshot(ask).await;
+    let send = async |channel, ask| stubs::maintenance(channel).snapshot(ask).await;
     let opened = wait_with_notice(client.open(until, false, SnapshotRequest {}, send), "the member").await;
     let mut pieces = opened.map_err(|error| interrupted(&error))?;
     let mut progress = Progress::new();

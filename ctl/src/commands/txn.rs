@@ -9,7 +9,6 @@ use bytes::Bytes;
 use forebay_proto::etcdserverpb::{
     Compare, RequestOp, TxnRequest,
     compare::{CompareResult, CompareTarget, TargetUnion},
-    kv_client::KvClient,
     request_op::Request,
 };
 
@@ -17,7 +16,7 @@ use super::{kv, table::ROOT};
 use crate::{
     arguments::ParsedArguments,
     call::{Call, without_timeout},
-    client::RetryPolicy,
+    client::{RetryPolicy, stubs},
     go,
     outcome::{CommandResult, Failure, status},
     screen,
@@ -37,8 +36,7 @@ pub async fn run(call: Rc<Call>) -> CommandResult {
     prompt("failure requests (get, put, del):")?;
     let failure = operations(&part()?).await?;
     let ask = TxnRequest { compare, success, failure };
-    let receive_max = client.settings.receive_max;
-    let send = async |channel, ask| KvClient::new(channel).max_decoding_message_size(receive_max).txn(ask).await;
+    let send = async |channel, ask| stubs::kv(channel).txn(ask).await;
     call.print(&without_timeout(client.call(RetryPolicy::Never, None, ask, send)).await?)
 }
 
