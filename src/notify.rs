@@ -6,6 +6,7 @@ use std::{
     os::{linux::net::SocketAddrExt as _, unix::ffi::OsStrExt as _, unix::net::SocketAddr, unix::net::UnixDatagram},
     path::Path,
     process,
+    sync::Once,
     time::Duration,
 };
 
@@ -20,15 +21,17 @@ pub fn stopping() {
 }
 
 /// Keeps systemd's watchdog satisfied as long as the runtime runs tasks. Sends three messages in each watchdog
-/// interval.
+/// interval. Later calls do nothing.
 pub fn watch() {
+    static STARTED: Once = Once::new();
     let Some(pause) = watchdog(env::var("WATCHDOG_USEC").ok(), env::var("WATCHDOG_PID").ok()) else { return };
-    tokio::spawn(async move {
+    let watching = async move {
         loop {
             send_state("WATCHDOG=1");
             tokio::time::sleep(pause).await;
         }
-    });
+    };
+    STARTED.call_once(|| drop(tokio::spawn(watching)));
 }
 
 /// Returns the pause between two messages, or `None` if systemd does not watch this process.

@@ -1,9 +1,20 @@
 //! Waits for signals that stop the process, and ends the process by the same signal.
 
-use std::{io, sync::Arc, thread, time::Duration};
+use std::{
+    io,
+    sync::{
+        Arc, LazyLock,
+        atomic::{AtomicBool, Ordering},
+    },
+    thread,
+    time::Duration,
+};
 
 use signal_hook::{consts::signal, iterator::Signals, low_level};
 use tokio::sync::oneshot;
+
+/// True until a role waits for signals.
+static IS_STARTING: LazyLock<Arc<AtomicBool>> = LazyLock::new(|| Arc::new(AtomicBool::new(true)));
 
 /// A signal that asks the process to stop.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,12 +40,20 @@ pub fn ignore_harmless() -> io::Result<()> {
     [signal::SIGUSR1, signal::SIGUSR2, signal::SIGXFSZ].into_iter().try_for_each(ignore)
 }
 
+/// Lets SIGINT and SIGTERM end the first process of a container while it starts, as they end any other process. The
+/// kernel discards signals that this process does not handle.
+pub fn end_while_starting() -> io::Result<()> {
+    let end = |signal| signal_hook::flag::register_conditional_shutdown(signal, 0, IS_STARTING.clone()).map(drop);
+    if std::process::id() == 1 { [signal::SIGINT, signal::SIGTERM].into_iter().try_for_each(end) } else { Ok(()) }
+}
+
 /// Waits for SIGINT or SIGTERM. After the first signal, a second one ends the process at once. The process also ends at
 /// once if it still runs after `at_most`.
 ///
 /// The signals have a thread of their own, because the tasks that delay the shutdown may block all other threads.
 pub async fn stop(at_most: Option<Duration>) -> io::Result<StopSignal> {
     let mut signals = Signals::new([signal::SIGINT, signal::SIGTERM])?;
+    IS_STARTING.store(false, Ordering::SeqCst);
     let (sender, receiver) = oneshot::channel();
     thread::Builder::new().name("signals".to_owned()).spawn(move || {
         let mut stops = signals.forever().map(|signal| match signal {

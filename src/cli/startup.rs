@@ -6,6 +6,7 @@ use crate::{
     flags::{Failure, FailureKind, Invocation, Problem},
     help,
     logging::{Level, LogConfig, Logger},
+    notify,
     report::{print, print_error, print_problems},
     restart,
     roles::RoleExit,
@@ -65,8 +66,8 @@ pub(super) fn start<C, F: Future<Output = anyhow::Result<RoleExit>>>(
     for notice in &ready.notices {
         logger.notice(notice);
     }
-    if let Err(error) = signals::ignore_harmless() {
-        tracing::warn!(%error, "cannot ignore SIGUSR1, SIGUSR2 and SIGXFSZ");
+    if let Err(error) = signals::ignore_harmless().and_then(|()| signals::end_while_starting()) {
+        tracing::warn!(%error, "cannot handle signals");
     }
     let mut runtime = tokio::runtime::Builder::new_multi_thread();
     runtime.event_interval(EVENT_INTERVAL).enable_all().on_thread_park(|| _ = forebay_allocator::follow_release());
@@ -77,7 +78,13 @@ pub(super) fn start<C, F: Future<Output = anyhow::Result<RoleExit>>>(
             return ExitCode::FAILURE;
         }
     };
-    let ended = runtime.block_on(run(ready.config));
+    let ended = runtime.block_on(async {
+        // systemd's watchdog still runs, because the process was ready before.
+        if restart::has_happened() {
+            notify::watch();
+        }
+        run(ready.config).await
+    });
     // All remaining tasks have been told to stop. A task that blocks must not delay the end of the process.
     runtime.shutdown_background();
     if matches!(ended, Ok(RoleExit::Restart)) {

@@ -80,8 +80,9 @@ fn environment(
     for (name, value) in env.iter().filter(|(name, _)| name.starts_with(PREFIX)) {
         let found = variables.iter().position(|known| known == name).map(|index| &flags[index]);
         let Some(flag) = found else {
-            let warning = Notice::new(Level::Warn, "unrecognized environment variable")
-                .with("environment-variable", format!("{name}={value}"));
+            // The value is left out, because a misspelled variable may hold a password.
+            let warning =
+                Notice::new(Level::Warn, "unrecognized environment variable").with("environment-variable", name);
             let current = flags.iter().filter(|flag| flag.replacement.is_none()).map(|flag| variable(flag.name));
             notices.push(match suggest::nearest(name, current.collect::<Vec<_>>().iter().map(String::as_str)) {
                 Some(near) => warning.with("did-you-mean", near),

@@ -91,7 +91,11 @@ impl RotatingFile {
         let (stem, extension) = parts(&self.path);
         let aside = self.path.with_file_name(format!("{stem}-{}{extension}", stamp(SystemTime::now())));
         // If the file cannot be renamed, it continues to grow. A long log is better than none.
-        fs::rename(&self.path, &aside)?;
+        match fs::rename(&self.path, &aside) {
+            // The file was deleted or moved. Its space is freed only when it is closed.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            renamed => renamed?,
+        }
         self.file = create_like(&self.path, &self.file)?;
         self.len = 0;
         let (path, rotation, tidying) = (self.path.clone(), self.rotation, self.tidying.clone());
@@ -166,18 +170,19 @@ fn backups(path: &Path) -> io::Result<Vec<(String, PathBuf)>> {
     Ok(found)
 }
 
-/// Removes files that are too old or too many, and compresses the others.
+/// Removes files that are too old or too many. Then it compresses the others, which needs free space.
 fn tidy(path: &Path, rotation: Rotation, now: SystemTime) -> io::Result<()> {
     let oldest = rotation.age_max.and_then(|age| now.checked_sub(age)).map(stamp);
+    let mut uncompressed = Vec::new();
     for (at, (when, backup)) in backups(path)?.into_iter().enumerate() {
         let is_too_many = rotation.backups_max.is_some_and(|most| at >= most);
         if is_too_many || oldest.as_ref().is_some_and(|oldest| when < *oldest) {
             fs::remove_file(backup)?;
         } else if rotation.compress && backup.extension().is_none_or(|extension| extension != "gz") {
-            compress(&backup)?;
+            uncompressed.push(backup);
         }
     }
-    Ok(())
+    uncompressed.iter().try_for_each(|backup| compress(backup))
 }
 
 fn compress(path: &Path) -> io::Result<()> {
@@ -185,9 +190,11 @@ fn compress(path: &Path) -> io::Result<()> {
     name.push(".gz");
     let mut plain = File::open(path)?;
     let mut packed = GzEncoder::new(create_like(Path::new(&name), &plain)?, Compression::default());
-    io::copy(&mut plain, &mut packed)?;
-    packed.finish()?.sync_all()?;
-    fs::remove_file(path)
+    match io::copy(&mut plain, &mut packed).and_then(|_| packed.finish()?.sync_all()) {
+        Ok(()) => fs::remove_file(path),
+        // An incomplete file would count as a backup.
+        Err(error) => fs::remove_file(name).and(Err(error)),
+    }
 }
 
 #[cfg(test)]
@@ -249,6 +256,31 @@ mod tests {
         let aside = "etcd-0000-00-00T00-00-00.000.log".to_owned();
         let expected = [(aside.clone(), 9), (aside.clone(), 20), (aside, 34), ("etcd.log".to_owned(), 5)];
         assert_eq!(listing(dir.path()), expected);
+    }
+
+    #[test]
+    fn a_deleted_file_is_replaced_at_the_next_rotation() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("etcd.log");
+        let mut log = RotatingFile::open(&path, rotation(10)).unwrap();
+        log.write_all(b"too much\n").unwrap();
+        fs::remove_file(&path).unwrap();
+        log.write_all(b"next\n").unwrap();
+        assert_eq!(listing(dir.path()), [("etcd.log".to_owned(), 5)]);
+    }
+
+    #[test]
+    fn a_failed_compression_leaves_nothing_and_surplus_files_are_still_removed() {
+        let dir = tempfile::tempdir().unwrap();
+        let [old, new] =
+            ["log-1970-01-01T00-00-00.000", "log-1970-01-02T00-00-00.000"].map(|name| dir.path().join(name));
+        fs::write(old, "aside").unwrap();
+        // A directory can be opened, but not read.
+        fs::create_dir(&new).unwrap();
+        let (path, rotation) =
+            (dir.path().join("log"), Rotation { backups_max: Some(1), compress: true, ..rotation(1) });
+        assert!(tidy(&path, rotation, UNIX_EPOCH).is_err());
+        assert_eq!(backups(&path).unwrap().into_iter().map(|(_, path)| path).collect::<Vec<_>>(), [new]);
     }
 
     #[test]

@@ -205,7 +205,7 @@ fn a_variable_sets_a_flag_that_the_command_line_omits() {
 
 #[test]
 fn a_secret_in_a_variable_does_not_reach_the_log() {
-    let (_, notices) = config(&[], &[("ETCD_DISCOVERY_PASSWORD", "hunter2")]);
+    let (_, notices) = config(&[], &[("ETCD_DISCOVERY_PASSWORD", "hunter2"), ("ETCD_ROOT_PASSWORD", "hunter2")]);
     assert!(!format!("{notices:?}").contains("hunter2"));
 }
 
