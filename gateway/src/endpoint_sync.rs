@@ -110,11 +110,13 @@ fn are_members(connected: &[Address], members: &[Vec<Address>]) -> bool {
     connected.iter().all(|address| members.iter().filter(|member| member.contains(address)).count() == 1)
 }
 
-/// One address of each voter: the one in use, or else one with the same scheme.
+/// One address of each voter: the one in use, or else one with the same scheme. An address that several voters list,
+/// such as 127.0.0.1, is the last choice.
 fn one_of_each(used: &[Address], voters: &[Vec<Address>]) -> Vec<Address> {
+    let is_shared = |address: &Address| voters.iter().filter(|voter| voter.contains(address)).count() > 1;
     let choose = |voter: &Vec<Address>| {
-        let alike = || voter.iter().find(|address| used.iter().any(|used| used.scheme == address.scheme));
-        voter.iter().find(|address| used.contains(address)).or_else(alike).cloned()
+        let alike = voter.iter().filter(|address| used.iter().any(|used| used.scheme == address.scheme));
+        alike.min_by_key(|address| (is_shared(address), !used.contains(address))).cloned()
     };
     voters.iter().filter_map(choose).collect()
 }
@@ -153,6 +155,14 @@ mod tests {
         };
         assert_eq!(usable("unixs:///known"), list("https://a:2,unixs:///known"));
         assert_eq!(usable("http://b:1"), list("http://a:1,https://a:2"));
+    }
+
+    #[test]
+    fn an_address_that_all_members_list_does_not_replace_their_own() {
+        let voters = [list("127.0.0.1:1,a:1"), list("127.0.0.1:1,b:1"), list("127.0.0.1:1,c:1")];
+        for used in ["a:1,b:1", "a:1,127.0.0.1:1"] {
+            assert_eq!(one_of_each(&list(used), &voters), list("a:1,b:1,c:1"), "{used}");
+        }
     }
 
     #[test]

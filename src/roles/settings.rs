@@ -85,10 +85,7 @@ pub(super) fn mirror(config: &GatewayConfig) -> Option<MirrorConfig> {
     let upstream_max = if config.serves_as_proxy { defaults.max_request_bytes } else { usize::MAX };
     Some(MirrorConfig {
         prefixes: flags.prefixes.iter().map(|prefix| prefix.clone().into()).collect(),
-        is_confined: config
-            .namespace
-            .as_ref()
-            .is_some_and(|own| flags.prefixes.iter().all(|prefix| prefix.starts_with(own))),
+        is_confined: config.namespace.is_some(),
         max_bytes: within_machine(flags.max_bytes, forebay_server::memory_limit(None)),
         dir: flags.dir.clone(),
         progress_interval: flags.progress_interval,

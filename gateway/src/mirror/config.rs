@@ -20,7 +20,7 @@ pub struct MirrorConfig {
     pub max_bytes: u64,
     /// The directory for the mirror's file. With a file, only the keys must fit into memory.
     pub dir: Option<PathBuf>,
-    /// Upstream user that lists and watches the keys. It must be allowed to read all keys. Without a
+    /// Upstream user that lists and watches the keys. It must be allowed to read the mirrored keys. Without a
     /// user, there is no mirror while the upstream has auth enabled.
     pub user: Option<Credentials>,
     /// True if the gateway's client certificate has a common name. The upstream may then treat calls without a token as

@@ -105,6 +105,8 @@ pub(super) struct MirrorFeed {
     reached: Arc<RevisionWaiters>,
     /// True if all keys did not fit, so that only the configured prefixes are mirrored.
     is_reduced: bool,
+    /// True if a confined mirror has all keys, because the upstream is too old for a mirror of prefixes.
+    is_widened: bool,
     /// True if the upstream's history does not continue that of the mirror, and so not what watchers have seen.
     is_contradicted: bool,
     /// How long the mirror may lag before it is listed again.
@@ -128,6 +130,7 @@ impl MirrorFeed {
             file_failures: 0,
             reached: Arc::default(),
             is_reduced: false,
+            is_widened: false,
             is_contradicted: false,
             behind_max: BEHIND,
             orphaned_at: Instant::now(),
@@ -174,13 +177,6 @@ impl MirrorFeed {
                     if !self.is_reduced && !self.config.is_confined && !self.config.prefixes.is_empty() =>
                 {
                     self.is_reduced = true;
-                    self.drop_mirror().await;
-                    continue;
-                }
-                FeedError::TooOld if self.config.is_confined => {
-                    tracing::warn!("mirroring all keys instead, including those outside the namespace");
-                    (self.config.is_confined, self.is_reduced) = (false, false);
-                    self.config.prefixes.clear();
                     self.drop_mirror().await;
                     continue;
                 }
@@ -312,7 +308,8 @@ impl MirrorFeed {
     }
 
     fn ranges(&self) -> Ranges {
-        if self.is_reduced || self.config.is_confined { self.config.ranges() } else { Ranges::all() }
+        let has_prefixes = if self.config.is_confined { !self.is_widened } else { self.is_reduced };
+        if has_prefixes { self.config.ranges() } else { Ranges::all() }
     }
 
     /// Returns true if the mirror is one from the file, and can continue. If it cannot, it is dropped.
@@ -387,15 +384,30 @@ impl MirrorFeed {
         Ok(())
     }
 
+    /// Returns the ranges for a new session. They depend on the upstream's version, which an upgrade changes.
+    async fn choose_ranges(&mut self) -> Result<Ranges, FeedError> {
+        if !self.is_reduced && !self.config.is_confined {
+            return Ok(Ranges::all());
+        }
+        let is_too_old = !can_mirror_prefixes(&self.state, self.gateway_user.identity()).await?;
+        if is_too_old && !self.config.is_confined {
+            return Err(FeedError::TooOld);
+        }
+        if std::mem::replace(&mut self.is_widened, is_too_old) != is_too_old {
+            if is_too_old {
+                tracing::warn!(reason = %FeedError::TooOld, "mirroring all keys, also those outside the namespace");
+            }
+            self.drop_mirror().await;
+        }
+        Ok(self.ranges())
+    }
+
     /// Fills the mirror from its file or from a list. Returns the mirror, and the revision that it must reach before it
     /// may serve.
     async fn fill(&mut self) -> Result<(Arc<ServingMirror>, i64), FeedError> {
-        let ranges = self.ranges();
+        self.gateway_user.authenticate(&self.state.caller).await?;
+        let ranges = self.choose_ranges().await?;
         let MirrorFeed { state, gateway_user, .. } = self;
-        gateway_user.authenticate(&state.caller).await?;
-        if !ranges.is_all() && !can_mirror_prefixes(state, gateway_user.identity()).await? {
-            return Err(FeedError::TooOld);
-        }
         let read_check = ReadCheck { range: tail::own_range(state, gateway_user.identity(), &ranges), revision: 0 };
         let present = state.quorum_reads.authorize(gateway_user.identity(), false, &read_check).await?;
         self.is_resumed = self.resume(present).await?;

@@ -7,6 +7,7 @@
 use std::{cmp::Reverse, collections::HashMap, sync::Arc};
 
 use forebay_policies::{Mode, accounting::RequestSums};
+use parking_lot::Mutex;
 use prometheus::{
     GaugeVec, Opts, Registry,
     core::{Collector, Desc},
@@ -44,6 +45,8 @@ struct TopClientsCollector {
     quota_hard: GaugeVec,
     quota_enforced: GaugeVec,
     quota_bytes_uncounted: GaugeVec,
+    /// Keeps one request for the page from emptying the gauges that another is reading.
+    collecting: Mutex<()>,
 }
 
 impl TopClientsCollector {
@@ -51,6 +54,7 @@ impl TopClientsCollector {
         let gauges = |name: &str, help: &str, labels: &[&str]| GaugeVec::new(Opts::new(name, help), labels);
         Ok(TopClientsCollector {
             shared,
+            collecting: Mutex::new(()),
             client_load: gauges(
                 "forebay_client_load_bytes_per_second",
                 "Bytes of requests and responses of the busiest clients in the last ten seconds.",
@@ -169,6 +173,7 @@ impl Collector for TopClientsCollector {
     }
 
     fn collect(&self) -> Vec<MetricFamily> {
+        let _collecting = self.collecting.lock();
         self.gauges().into_iter().for_each(GaugeVec::reset);
         self.refresh();
         self.gauges().into_iter().flat_map(Collector::collect).collect()

@@ -90,6 +90,7 @@ impl EndpointList {
             let is_over = keeper.removed_at.is_some_and(|removed_at| removed_at.elapsed() > DRAIN_TIME);
             if is_over {
                 keeper.task.abort();
+                self.cluster.forget(keeper.endpoint.index);
             }
             !is_over
         });

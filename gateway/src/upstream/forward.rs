@@ -58,6 +58,10 @@ const OVERLOADED_FOR: Duration = Duration::from_secs(1);
 /// Pause after all endpoints were tried.
 const ROUND_PAUSE: Duration = Duration::from_millis(50);
 
+/// How long a call waits for a new connection before it also tries other endpoints. A member may serve its old
+/// connections and refuse new ones, for example after its certificate has expired.
+const CONNECT_LATE: Duration = Duration::from_millis(200);
+
 /// Error text for a call that may last and finds no free stream.
 const NO_STREAM: &str =
     "forebay: the upstream has no free streams for watches, locks, elections and other long-running calls";
@@ -91,7 +95,7 @@ impl Pool {
         }
         pool.retry_budget.earn();
         // Calls without facts from admission are the gateway's own.
-        let (is_own, start_index) = (call.admitted.is_none(), pool.next_start_index());
+        let (is_own, mut start_index) = (call.admitted.is_none(), pool.next_start_index());
         let read = if self.may_hedge(method, || is_own || head.extensions.get::<OwnCall>().is_some()) {
             upload.take_whole()
         } else {
@@ -112,7 +116,11 @@ impl Pool {
                         NoConnection::Stream(StreamUnavailable::Connecting) => STREAM_WAIT_MAX,
                         _ => pool.hold,
                     };
-                    let until = wait_deadline(*waiting_since.get_or_insert_with(Instant::now), wait_max, call.deadline);
+                    let since = *waiting_since.get_or_insert_with(Instant::now);
+                    let until = wait_deadline(since, wait_max, call.deadline);
+                    if reason == NoConnection::Stream(StreamUnavailable::Connecting) && since.elapsed() > CONNECT_LATE {
+                        start_index += 1;
+                    }
                     if Instant::now() >= until {
                         return Err(failure.unwrap_or_else(|| self.never_sent(method, reason)));
                     }

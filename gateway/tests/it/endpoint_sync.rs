@@ -2,8 +2,8 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use forebay_gateway::{Config, EndpointSync};
-use forebay_proto::etcdserverpb::{Member, MemberListResponse};
+use forebay_gateway::{Config, EndpointSync, upstream::EndpointRank};
+use forebay_proto::etcdserverpb::{Member, MemberListResponse, ResponseHeader};
 use prost::Message as _;
 use tokio::time::sleep;
 
@@ -62,4 +62,32 @@ async fn a_member_that_restarts_still_leads_to_the_others() {
 async fn a_learner_among_the_endpoints_is_replaced_by_the_voters() {
     let voters = ["http://a:2379", "http://c:2379"];
     assert_eq!(endpoints_after_a_restart("a,b", &voters, Some("http://b:2379")).await, voters);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_removed_member_does_not_outvote_a_restored_cluster() {
+    let members = vec![Member { client_ur_ls: vec!["http://b:2379".to_owned()], ..Member::default() }];
+    let list = MemberListResponse { members, ..MemberListResponse::default() };
+    let list = &*String::from_utf8(list.encode_to_vec()).expect("short fields are ASCII").leak();
+    let fakes = [1, 2].map(FakeMember::new);
+    let belongs = |fake: &FakeMember, cluster_id| {
+        fake.set_status(|status| status.header = Some(ResponseHeader { cluster_id, ..Default::default() }));
+    };
+    for fake in fakes.iter().cycle().take(100) {
+        belongs(fake.then(FakeAction::Answer(list)), 7);
+    }
+    let config =
+        Config { endpoint_sync: Some(EndpointSync { interval: INTERVAL, is_explicit: true }), ..Config::default() };
+    let (gateway, pool, _) = remote_gateway(&config, "a,b", 1, Arc::new(FakeConnector(fakes.to_vec())));
+    let restore = async {
+        sleep(Duration::from_secs(90)).await;
+        belongs(&fakes[1], 8);
+        sleep(Duration::from_secs(10)).await;
+    };
+    tokio::select! {
+        () = gateway.run(None) => panic!("the gateway's tasks have ended"),
+        () = restore => {}
+    }
+    let ranks: Vec<_> = pool.health().into_iter().map(|(_, health)| health.map(|health| health.rank)).collect();
+    assert_eq!(ranks, [Some(EndpointRank::Good)]);
 }

@@ -188,6 +188,25 @@ async fn a_read_at_a_frozen_member_is_hedged() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_read_is_hedged_again_if_the_first_hedge_fails() {
+    let setup = Setup::new(3).await;
+    setup.fakes.iter().for_each(|fake| _ = fake.then(FakeAction::Stall));
+    let (api, began) = (setup.gateway.api(), Instant::now());
+    let reading = tokio::spawn(async move { call(&api, request(RANGE, "r")).await });
+    sleep(Duration::from_millis(10)).await;
+    let first = setup.fakes.iter().position(|fake| !fake.received().is_empty()).expect("one has the read");
+    setup.fakes[first].freeze();
+    for (offset, action) in [(1, FakeAction::Reset(Reason::REFUSED_STREAM)), (2, FakeAction::Answer("third"))] {
+        let fake = &setup.fakes[(first + offset) % 3];
+        fake.forget();
+        fake.then(action);
+    }
+    assert_eq!(reading.await.unwrap().messages, ["third"]);
+    assert!(began.elapsed() < 2 * SILENCE_MAX, "{:?}", began.elapsed());
+    assert_eq!(setup.calls_received(), 3);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_slow_read_at_a_healthy_member_is_not_hedged() {
     let setup = Setup::new(2).await;
     setup.fakes.iter().for_each(|fake| _ = fake.then(FakeAction::Slow(Duration::from_secs(20), "long")));

@@ -46,6 +46,17 @@ async fn short_calls_are_answered(setup: &Setup) {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_call_that_may_last_avoids_a_member_that_takes_no_new_connections() {
+    let setup = Setup::new(2).await;
+    setup.fakes[0].set_shut(true);
+    for _ in 0..4 {
+        let answer = timeout(Duration::from_secs(1), call(&setup.gateway.api(), request(LOCK, "l"))).await;
+        assert_eq!(answer.expect("the other member answers").status().0, 0);
+    }
+    assert_eq!(setup.fakes[1].received().len(), 4);
+}
+
+#[tokio::test(start_paused = true)]
 async fn streams_without_an_end_leave_room_for_short_calls() {
     for (streams_max, count) in [(1, 50), (3, 100), (STREAMS_MAX, 3 * STREAMS_MAX)] {
         let setup = with_streams_max(streams_max).await;

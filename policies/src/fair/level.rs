@@ -136,8 +136,8 @@ impl LevelState {
     /// Drops the oldest request of an overloaded queue to make room for one of `bytes`. Such a queue serves the newest
     /// first, so the oldest would not be served.
     pub fn evict(&mut self, at: u32, bytes: usize) -> Option<QueuedRequest> {
-        self.queues[at as usize].note_full();
         let queue = Some(&mut self.queues[at as usize]).filter(|queue| queue.len() <= length_by_memory(bytes))?;
+        queue.note_full();
         let evicted = queue.evict()?;
         self.left(at);
         Some(evicted)

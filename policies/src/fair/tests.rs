@@ -260,6 +260,21 @@ fn by_default_a_queue_that_overflows_while_it_is_late_is_overloaded() {
 }
 
 #[test]
+fn a_refused_large_request_does_not_overload_a_queue_of_small_ones() {
+    let spec = policy::Level { queues: 1, hand_size: 1, ..default_level("a") };
+    let (begin, mut scheduler) = (start(), Scheduler::new(&[spec], 1));
+    admit(&mut scheduler, begin, entry(0, 1, 1));
+    for _ in 0..1000 {
+        queue(&mut scheduler, begin, entry(0, 1, 1));
+    }
+    assert!([300, 600].into_iter().all(|ms| poll(&mut scheduler, begin + ms * MS).is_empty()));
+    let (now, mut large) = (begin + 700 * MS, entry(0, 1, 1));
+    large.bytes = 1 << 20;
+    assert_eq!(scheduler.enqueue(now, large), EnqueueOutcome::Rejected(RejectReason::QueueFull));
+    assert!(poll(&mut scheduler, now).is_empty());
+}
+
+#[test]
 fn a_queue_takes_fewer_large_requests() {
     let spec = policy::Level { queues: 1, hand_size: 1, ..default_level("a") };
     for (bytes, expected) in [(100, 4096), (32 << 10, 1024), (1 << 20, 512)] {

@@ -10,7 +10,7 @@ use crate::flags::{Problem, go, server, syntax::bytes};
 /// The validated configuration of the mirror.
 #[derive(Clone, Debug, PartialEq)]
 pub struct MirrorFlags {
-    /// The prefixes to mirror; empty mirrors all keys.
+    /// The prefixes to mirror if not all keys fit. With a namespace, they lie within it, and nothing else is mirrored.
     pub prefixes: Vec<String>,
     pub max_bytes: u64,
     /// The directory for the mirror's file, if it has one.
@@ -29,16 +29,19 @@ pub(super) fn validate(s: &GatewaySettings) -> Result<Option<MirrorFlags>, Probl
             .hint("write bytes, or a number with KiB, MiB or GiB: --mirror-max-bytes=1GiB")
     })?;
     let progress_interval = server::progress_interval(s.watch_progress_notify_interval);
-    // Keys outside a namespace belong to others, and no client can read them.
-    let prefixes = if s.mirror_prefix.iter().all(String::is_empty) {
-        std::slice::from_ref(&s.namespace)
-    } else {
-        &s.mirror_prefix
-    };
-    let prefixes = prefixes.iter().filter(|prefix| !prefix.is_empty()).cloned().collect();
+    let prefixes = within_namespace(&s.mirror_prefix, &s.namespace);
     let dir = (s.mirror == "on" && !s.tls.data_dir.is_empty()).then(|| PathBuf::from(&s.tls.data_dir).join("mirror"));
     let rechecks_watches = s.recheck_watch_permissions;
     Ok((s.mirror != "off").then_some(MirrorFlags { prefixes, max_bytes, dir, progress_interval, rechecks_watches }))
+}
+
+/// Returns the prefixes that lie within the namespace, or else the namespace itself. Other keys belong to other tenants,
+/// and no client can read them.
+fn within_namespace(prefixes: &[String], namespace: &str) -> Vec<String> {
+    let given = prefixes.iter().filter(|prefix| !prefix.is_empty());
+    let covers_namespace = given.clone().any(|prefix| namespace.starts_with(prefix.as_str()));
+    let within: Vec<String> = given.filter(|prefix| prefix.starts_with(namespace)).cloned().collect();
+    if !namespace.is_empty() && (covers_namespace || within.is_empty()) { vec![namespace.to_owned()] } else { within }
 }
 
 /// Returns the upstream user and password. The gateway uses them to fill its mirror and to write its own keys.
@@ -66,6 +69,21 @@ mod tests {
         assert_eq!(bytes("16 MiB"), Some(16 << 20));
         for bad in ["", "GiB", "1GB", "-1", "1.5GiB", "99999999999GiB"] {
             assert_eq!(bytes(bad), None, "{bad}");
+        }
+    }
+
+    #[test]
+    fn no_prefix_reaches_beyond_the_namespace() {
+        for (namespace, given, mirrored) in [
+            ("", "", ""),
+            ("", "x,y", "x,y"),
+            ("t/a/", "", "t/a/"),
+            ("t/a/", "pods/", "t/a/"),
+            ("t/a/", "t/,t/a/x", "t/a/"),
+            ("t/a/", "t/a/x,forebay/", "t/a/x"),
+        ] {
+            let prefixes: Vec<String> = given.split(',').map(str::to_owned).collect();
+            assert_eq!(within_namespace(&prefixes, namespace).join(","), mirrored, "{given} in {namespace}");
         }
     }
 

@@ -138,7 +138,7 @@ pub(crate) async fn exchange(
     let body = match download.into_short() {
         Ok((data, trailers)) => Body::with_trailers(data, trailers),
         Err(download) => {
-            let response = connection.endpoint.unread.add(download);
+            let response = connection.endpoint.unread.add(method.rpc, download);
             let endpoint = &connection.endpoint;
             let window = ReceiveWindow::new(endpoint.round_trip.get(), &endpoint.widened, is_client_stream);
             Body::new(UpstreamResponseBody { upload, pump, response, window, move_signal, _permit: permit })

@@ -86,16 +86,18 @@ impl PoolState {
             let endpoint = Arc::clone(&slot.connection.endpoint);
             tried.add(&endpoint);
             let mut first = std::pin::pin!(self.send(read, slot));
-            let other = tokio::select! {
-                biased;
-                answered = &mut first => return answered,
-                other = self.wait_for_hedge(&endpoint, read, tried) => other,
-            };
-            self.metrics.retried("silent");
-            match future::select(first, self.send_hedged(read, other, tried)).await {
-                Either::Left((Err(_), second)) => second.await,
-                Either::Right((Err(_), first)) => first.await,
-                Either::Left((answered, _)) | Either::Right((answered, _)) => answered,
+            loop {
+                let other = tokio::select! {
+                    biased;
+                    answered = &mut first => return answered,
+                    other = self.wait_for_hedge(&endpoint, read, tried) => other,
+                };
+                self.metrics.retried("silent");
+                match future::select(&mut first, self.send_hedged(read, other, tried)).await {
+                    Either::Left((Err(_), second)) => return second.await,
+                    Either::Right((Err((_, failed)), _)) => tried.add(&failed),
+                    Either::Left((answered, _)) | Either::Right((answered, _)) => return answered,
+                }
             }
         }
         .boxed()

@@ -4,7 +4,7 @@
 //! an etcd holds the rest in memory, and a member of ours may close the connection that all clients share. So a
 //! response that has been unread for long is given up before that happens. If all unread responses together take too
 //! much memory, the oldest are given up first. The upstream's stream is reset. If the client reads on later, it gets an
-//! error after which it retries.
+//! error.
 
 use std::{
     sync::{Arc, Weak},
@@ -12,6 +12,7 @@ use std::{
 };
 
 use forebay_http2::IncomingBody;
+use forebay_policies::Rpc;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -22,6 +23,9 @@ const SCAN_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a client may leave a response unread while the upstream has to wait. Together with two intervals of
 /// `SCAN_INTERVAL`, this is shorter than a member of ours waits.
 const UNREAD_TIMEOUT: Duration = Duration::from_secs(8);
+/// The same for a snapshot. A backup that waits for its disk or pipe cannot resume, and a member closes no connection
+/// because of it. But it keeps old pages of the upstream's db file, so it has a limit too.
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
 /// A window counts as full from this size on, because the upstream sends whole frames.
 const FULL: usize = STREAM_WINDOW as usize / 4 * 3;
 /// Maximum size of all unread responses together. Responses that have been unread for less than [`GRACE_PERIOD`] may
@@ -45,6 +49,7 @@ struct UnreadStream {
     receiving: IncomingBody,
     /// When a check first found data that the client has not asked for since.
     unread_since: Option<Instant>,
+    timeout: Duration,
 }
 
 impl UnreadResponses {
@@ -56,8 +61,10 @@ impl UnreadResponses {
         }
     }
 
-    pub(crate) fn add(&self, receiving: IncomingBody) -> Arc<UnreadResponse> {
-        let response = Arc::new(UnreadResponse(Mutex::new(Some(UnreadStream { receiving, unread_since: None }))));
+    pub(crate) fn add(&self, rpc: Rpc, receiving: IncomingBody) -> Arc<UnreadResponse> {
+        let timeout = if rpc == Rpc::Snapshot { SNAPSHOT_TIMEOUT } else { UNREAD_TIMEOUT };
+        let stream = UnreadStream { receiving, unread_since: None, timeout };
+        let response = Arc::new(UnreadResponse(Mutex::new(Some(stream))));
         self.responses.lock().push(Arc::downgrade(&response));
         response
     }
@@ -75,8 +82,8 @@ impl UnreadResponses {
             .collect();
         unread.sort_by_key(|(unread_data, _)| unread_data.since);
         let mut total: usize = unread.iter().map(|(unread_data, _)| unread_data.len).sum();
-        for (UnreadData { since, len, blocks }, response) in unread {
-            if blocks && now - since > UNREAD_TIMEOUT || total > unread_max && now - since > GRACE_PERIOD {
+        for (UnreadData { since, len, is_overdue }, response) in unread {
+            if is_overdue || total > unread_max && now - since > GRACE_PERIOD {
                 total -= len;
                 response.give_up(since);
             }
@@ -88,19 +95,20 @@ impl UnreadResponses {
 struct UnreadData {
     since: Instant,
     len: usize,
-    /// Set if the receive window is full, so that the upstream has to wait.
-    blocks: bool,
+    /// Set if the receive window is full, so that the upstream has to wait, and the client's time is over.
+    is_overdue: bool,
 }
 
 impl UnreadResponse {
     /// Returns the data that has arrived and that the client has not asked for.
     fn unread(&self, now: Instant) -> Option<UnreadData> {
         let mut stream = self.0.lock();
-        let UnreadStream { receiving, unread_since } = stream.as_mut()?;
+        let UnreadStream { receiving, unread_since, timeout } = stream.as_mut()?;
         let len = receiving.unread();
-        let unread_data =
-            || UnreadData { since: *unread_since.get_or_insert(now), len, blocks: receiving.window_used() >= FULL };
-        (len > 0).then(unread_data)
+        (len > 0).then(|| {
+            let since = *unread_since.get_or_insert(now);
+            UnreadData { since, len, is_overdue: receiving.window_used() >= FULL && now - since > *timeout }
+        })
     }
 
     /// Drops the response and resets its stream, unless the client has read from it meanwhile.
@@ -132,7 +140,7 @@ mod tests {
     use super::*;
 
     /// Returns responses of which nothing was read. Each has the delay and the length that `come` lists.
-    async fn responses(unread: &UnreadResponses, come: &[(Duration, usize)]) -> Vec<Arc<UnreadResponse>> {
+    async fn responses(unread: &UnreadResponses, rpc: Rpc, come: &[(Duration, usize)]) -> Vec<Arc<UnreadResponse>> {
         let (ours, theirs) = tokio::io::duplex(1 << 20);
         let mut left = std::collections::VecDeque::from(come.to_vec());
         tokio::spawn(async move {
@@ -161,7 +169,7 @@ mod tests {
         let mut responses = Vec::new();
         for _ in come {
             let request = http::Request::get("http://upstream/").body(Upload::whole(Bytes::new())).unwrap();
-            responses.push(unread.add(sender.send(request).unwrap().await.unwrap().into_body()));
+            responses.push(unread.add(rpc, sender.send(request).unwrap().await.unwrap().into_body()));
         }
         // Afterwards, all responses without a delay have arrived.
         tokio::time::sleep(Duration::from_millis(1)).await;
@@ -190,7 +198,7 @@ mod tests {
         let (unread, window) = (UnreadResponses::default(), STREAM_WINDOW as usize);
         let at_once = |len| (Duration::ZERO, len);
         let lens = [window, window / 2, window, window];
-        let responses = responses(&unread, &lens.map(at_once)).await;
+        let responses = responses(&unread, Rpc::Watch, &lens.map(at_once)).await;
         // Reading a few frames does not yet open the window again.
         let read: usize = (0..5).map(|_| read_a_frame(&responses[3])).sum();
         assert!((50_000..100_000).contains(&read));
@@ -208,9 +216,19 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn a_backup_may_pause_for_longer() {
+        let unread = UnreadResponses::default();
+        let responses = responses(&unread, Rpc::Snapshot, &[(Duration::ZERO, STREAM_WINDOW as usize)]).await;
+        look_for(&unread, Duration::from_secs(59), usize::MAX).await;
+        assert_eq!(are_given_up(&responses), [false]);
+        look_for(&unread, Duration::from_secs(2), usize::MAX).await;
+        assert_eq!(are_given_up(&responses), [true]);
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn data_after_a_long_silence_gets_the_full_timeout() {
         let (unread, window, silence) = (UnreadResponses::default(), STREAM_WINDOW as usize, 10 * UNREAD_TIMEOUT);
-        let responses = responses(&unread, &[(silence, window), (silence, window)]).await;
+        let responses = responses(&unread, Rpc::Watch, &[(silence, window), (silence, window)]).await;
         look_for(&unread, silence, 0).await;
         assert_eq!(responses[0].unread(Instant::now()).unwrap().len, window, "it has come between two looks");
         unread.give_up(0);
@@ -223,7 +241,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn over_the_limit_the_oldest_unread_response_is_dropped() {
         let (unread, len) = (UnreadResponses::default(), 10_000);
-        let responses = responses(&unread, &[(Duration::ZERO, len); 4]).await;
+        let responses = responses(&unread, Rpc::Watch, &[(Duration::ZERO, len); 4]).await;
         look_for(&unread, 2 * GRACE_PERIOD, usize::MAX).await;
         for later in [&responses[0], &responses[2]] {
             later.read_with(|_| ());
@@ -245,7 +263,7 @@ mod tests {
     #[tokio::test]
     async fn reading_a_response_during_a_check_does_not_block() {
         let unread = UnreadResponses::default();
-        let responses = responses(&unread, &[(Duration::ZERO, 1); 500]).await;
+        let responses = responses(&unread, Rpc::Watch, &[(Duration::ZERO, 1); 500]).await;
         std::thread::scope(|scope| {
             let looking = scope.spawn(|| {
                 let until = Instant::now() + Duration::from_secs(1);

@@ -70,7 +70,7 @@ impl ClusterCheck {
         reported != 0 && reported != self.ours.load(Ordering::Relaxed)
     }
 
-    /// Forgets the ID of a former endpoint when a new endpoint gets its index.
+    /// Forgets the ID of a former endpoint, so that it no longer votes.
     pub(crate) fn forget(&self, endpoint: usize) {
         self.reported[endpoint].store(0, Ordering::Relaxed);
     }

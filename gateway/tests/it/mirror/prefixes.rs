@@ -3,7 +3,7 @@
 use tokio::time::Instant;
 
 use super::*;
-use crate::admission::policy;
+use crate::{admission::policy, etcd::Etcd, gateways::tcp_gateway};
 
 /// Less than any of the pauses and heartbeats that an answer could wait for.
 const PROMPTLY: Duration = Duration::from_millis(50);
@@ -18,6 +18,19 @@ async fn reduced(admission: AdmissionConfig) -> Setup {
 
 fn on_key(key: &str) -> pb::WatchCreateRequest {
     pb::WatchCreateRequest { key: key.to_owned().into(), ..Default::default() }
+}
+
+#[tokio::test]
+async fn a_confined_mirror_has_all_keys_only_if_etcd_is_too_old_for_less() {
+    for (release, served) in [("3.4", "hit"), ("3.7", "uncovered")] {
+        let Some(etcd) = Etcd::start(release).await else { continue };
+        let mirror = MirrorConfig { prefixes: vec!["own/".into()], is_confined: true, ..MirrorConfig::default() };
+        let (gateway, _, registry) = tcp_gateway(&Config { mirror: Some(mirror), ..Config::default() }, &etcd.url);
+        let setup = Setup { etcd: FakeEtcd::new(), api: gateway.api(), gateway, registry };
+        setup.serving().await;
+        setup.get("other").await;
+        assert_eq!(setup.served(served), 1.0, "etcd {release}");
+    }
 }
 
 #[tokio::test(start_paused = true)]
