@@ -115,8 +115,16 @@ pub async fn up(config: ServerConfig) -> anyhow::Result<RoleExit> {
 /// Runs the bundled server alone.
 pub async fn server(config: ServerConfig) -> anyhow::Result<RoleExit> {
     let StartedMember { member, registry, bound, tls, limits } = start_member(&config).await?;
-    let mut file = config.policy.clone().map(|path| PolicyFile::new(path, false));
-    let policy = file.as_mut().map(PolicyFile::load).transpose()?;
+    let file = config.policy.clone().map(|path| PolicyFile::new(path, false));
+    let http = settings::member_http(&config);
+    let syncing_quotas = match file {
+        Some(mut file) => {
+            let policy = file.load()?;
+            member.register_quota_metrics(&http.names)?;
+            Some(quotas::keep_in_sync(member.clone(), file, policy, quotas::register_is_current(&registry)?))
+        }
+        None => None,
+    };
     let traces = Traces::start(config.tracing.as_ref())?;
     let api = traces.of("forebay.server", member.api());
     let probes = Arc::new(MemberProbes::new(member.clone(), registry.clone()));
@@ -132,12 +140,12 @@ pub async fn server(config: ServerConfig) -> anyhow::Result<RoleExit> {
         },
         probes,
         &registry,
-        settings::member_http(&config),
+        http,
         &limits,
     )?;
     let ended = run_member(&member, async {
-        if let Some((file, policy)) = file.zip(policy) {
-            tokio::spawn(quotas::keep_in_sync(member.clone(), file, policy));
+        if let Some(syncing_quotas) = syncing_quotas {
+            tokio::spawn(syncing_quotas);
         }
         ports.open_to_clients();
         announce::ready(&config.listen_client_urls);

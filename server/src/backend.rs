@@ -9,12 +9,13 @@ pub(crate) mod load;
 pub(crate) mod state;
 
 use std::{
+    cell::Cell,
     io::Read,
     mem,
     panic::{AssertUnwindSafe, catch_unwind},
     sync::{
         Arc,
-        atomic::{AtomicI64, AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering},
     },
     thread::JoinHandle,
     time::{Duration, Instant},
@@ -90,6 +91,7 @@ struct BackendWriter {
     unwritten: AtomicU64,
     /// The last revision of keys that was committed since the start.
     committed_revision: AtomicI64,
+    is_stopping: AtomicBool,
     /// Held during a commit. Must be locked before `pending`.
     committing: Mutex<()>,
     /// Called once, when the file cannot be written.
@@ -168,6 +170,7 @@ impl Backend {
             unthrottled: Condvar::new(),
             unwritten: AtomicU64::new(0),
             committed_revision: AtomicI64::new(0),
+            is_stopping: AtomicBool::new(false),
             committing: Mutex::new(()),
             fail: Mutex::new(Some(Box::new(fail))),
             metrics,
@@ -264,25 +267,35 @@ impl Backend {
 
     /// Defragments the file to free disk space.
     ///
-    /// Only the caller waits. Apply waits too if more changes are added meanwhile than the limits allow.
-    pub fn defragment(&self) -> Result<(), Status> {
-        self.defragment_while(&|| true)
-    }
-
-    /// Defragments the file, but stops when so many changes are waiting that apply might soon have to wait.
-    pub fn release_free_space(&self) -> Result<(), Status> {
-        self.defragment_while(&|| !self.shared.pending.lock().is_half_full())
-    }
-
-    fn defragment_while(&self, is_wanted: &dyn Fn() -> bool) -> Result<(), Status> {
+    /// Only the caller waits. Apply waits too if more changes are added meanwhile than the limits allow. `obstacle` is
+    /// called regularly; if it returns a reason, the copy is given up and the file stays as it is.
+    pub fn defragment(&self, obstacle: &dyn Fn() -> Option<&'static str>) -> Result<(), Status> {
         self.flush()?;
+        let reason = Cell::new(None);
+        let is_wanted = || {
+            reason.set(self.shared.is_stopping.load(Ordering::Relaxed).then_some("the member stops").or_else(obstacle));
+            reason.get().is_none()
+        };
         let metrics = &self.shared.metrics;
         metrics.defragmenting.set(1);
         let timer = metrics.defragment_seconds.start_timer();
-        let defragmented = self.shared.db.defragment_while(is_wanted).map_err(unknown);
+        let defragmented = self.shared.db.defragment_while(&is_wanted).map_err(|error| match reason.get() {
+            Some(reason) => Status::unknown(format!("forebay: defragmentation was given up, because {reason}")),
+            None => unknown(error),
+        });
         timer.observe_duration();
         metrics.defragmenting.set(0);
         defragmented
+    }
+
+    /// Returns true if so many changes are waiting that apply might soon have to wait.
+    pub(crate) fn is_half_full(&self) -> bool {
+        self.shared.pending.lock().is_half_full()
+    }
+
+    /// Gives up a running defragmentation and later ones, because [`Backend::stop`] would wait for them.
+    pub(crate) fn begin_stop(&self) {
+        self.shared.is_stopping.store(true, Ordering::Relaxed);
     }
 
     /// Returns the hash of the whole file.

@@ -6,6 +6,7 @@
 mod by_kind;
 mod clients;
 pub(crate) mod collector;
+mod quotas;
 
 use forebay_services::db_values::ColdReadMetrics;
 use prometheus::{

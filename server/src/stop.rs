@@ -40,6 +40,7 @@ impl Member {
     /// Stops the member. Afterwards all proposals are finished or dropped, and everything applied is in the db file.
     pub async fn stop(&self) {
         self.drain();
+        self.0.backend.begin_stop();
         self.transfer_leadership().await;
         self.0.raft.stop();
         let mut ended = self.0.raft_ended.subscribe();

@@ -11,6 +11,7 @@ use std::{
 
 use forebay_storage::{
     db::{Db, Error, Options},
+    disk::{Disk as _, OsDisk},
     schema,
 };
 use forebay_utl::check;
@@ -69,7 +70,7 @@ pub(super) fn inspect(path: &Path) -> DataDir {
             found.wal_segments = names.filter(|name| name.path().extension().is_some_and(|end| end == "wal")).count();
         }
     }
-    found.free_bytes = rustix::fs::statvfs(path).ok().map(|stat| stat.f_bavail * stat.f_frsize);
+    found.free_bytes = OsDisk.space(path).ok().map(|space| space.free);
     match Db::open(&db, Options { read_only: true, ..Options::default() }) {
         Ok(db) => match content(&db) {
             Ok(content) => found.db = Some(content),

@@ -104,19 +104,21 @@ impl LiveDoctor {
         *self.0.last.lock() = Some((Instant::now(), findings.into()));
     }
 
-    /// The route of the page with all problems, for the operator.
-    pub fn route(&self) -> Router {
-        Router::new().route(PATH, get(LiveDoctor::page)).with_state(self.clone())
+    /// The route of the page with all problems. It names quotas and their prefixes only to the operator.
+    pub fn route(&self, is_operator: fn(&Request) -> bool) -> Router {
+        let page = move |State(doctor), request: Request| LiveDoctor::page(doctor, is_operator(&request));
+        Router::new().route(PATH, get(page)).with_state(self.clone())
     }
 
-    async fn page(State(doctor): State<LiveDoctor>) -> impl IntoResponse {
+    async fn page(doctor: LiveDoctor, is_operator: bool) -> impl IntoResponse {
         if doctor.younger_than(2 * REUSED).is_none() {
             let wait = if doctor.younger_than(Duration::MAX).is_some() { RENEWAL_WAIT } else { Duration::MAX };
             let examiner = doctor.clone();
             let _ = time::timeout(wait, tokio::spawn(async move { examiner.renew().await })).await;
         }
         let problems = doctor.known();
-        let shown = problems.iter().map(|Finding { verdict, check, evidence, next }| {
+        let shown = problems.iter().map(|finding @ Finding { verdict, check, evidence, next }| {
+            let evidence = if is_operator { evidence } else { public(finding) };
             json!({"verdict": verdict.word(), "check": check, "evidence": evidence, "next": next})
         });
         let page = json!({"url": doctor.0.target.url, "findings": shown.collect::<Vec<Value>>()});

@@ -7,7 +7,7 @@ use axum::{Router, middleware::from_fn_with_state, routing::any_service};
 use forebay_edge::{
     Api, Request, Response, Service,
     grpc::inflated,
-    http::HttpHandler,
+    http::{HttpHandler, is_cross_origin, is_local},
     listener::{self, Drain, Listener, ListenerLimits, Port, is_grpc},
     tls::Acceptor,
 };
@@ -153,8 +153,8 @@ impl PortHandlers {
             if serves == PortProtocols::Metrics { &self.http.metrics_router } else { &self.http.client_router };
         let health = any_service(of_etcd.clone()).layer(from_fn_with_state(self.doctor.clone(), LiveDoctor::annotate));
         let of_operator = match &self.admission {
-            Some(admission) => admission.operator_routes(self.doctor.route()),
-            None => self.doctor.route(),
+            Some(admission) => admission.operator_routes(self.doctor.route(|_| true)),
+            None => self.doctor.route(|request| is_local(request) && !is_cross_origin(request)),
         };
         let routes = of_etcd.clone().route("/health", health.clone()).route("/readyz", health);
         // Without this layer, a panic would end all calls of the connection.

@@ -5,6 +5,7 @@ use std::time::Duration;
 use forebay_gateway::PolicyFile;
 use forebay_policies::{Mode, Policy, Quota};
 use forebay_server::Member;
+use prometheus::{IntGauge, Registry};
 use tokio::time;
 
 /// How often the file is read, and how soon a failure is retried.
@@ -12,20 +13,33 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The name of a policy that has none.
 const NAMELESS: &str = "policy";
 
+/// Registers the gauge that says whether the policy file can be used. It has the name that it has in a gateway.
+pub fn register_is_current(registry: &Registry) -> prometheus::Result<IntGauge> {
+    let help = "1 if the member's quotas are those of its policy file, 0 if the file cannot be used.";
+    let is_current = IntGauge::new("forebay_admission_policy_is_current", help)?;
+    is_current.set(1);
+    registry.register(Box::new(is_current.clone()))?;
+    Ok(is_current)
+}
+
 /// Writes the file's quotas to the cluster whenever they change, or their key is deleted. Runs until it is dropped. An
 /// invalid file changes nothing.
 ///
 /// Other content of the key stays, because members would overwrite each other while a new file is rolled out.
-pub async fn keep_in_sync(member: Member, mut file: PolicyFile, mut policy: Policy) {
+pub async fn keep_in_sync(member: Member, mut file: PolicyFile, mut policy: Policy, is_current: IntGauge) {
     let mut stored: Option<Policy> = None;
     let mut ticks = time::interval(POLL_INTERVAL);
     loop {
         ticks.tick().await;
         match file.reload().await {
             None => {}
-            Some(Ok(changed)) => policy = changed,
+            Some(Ok(changed)) => {
+                policy = changed;
+                is_current.set(1);
+            }
             Some(Err(error)) => {
                 tracing::error!(%error, "the policy file cannot be used; the last good quotas stay in force");
+                is_current.set(0);
             }
         }
         let enforced: Vec<Quota> = policy.quotas.iter().filter(|quota| quota.mode == Mode::Enforce).cloned().collect();

@@ -159,7 +159,8 @@ impl Ledger {
         if self.requests.contains_key(&id) {
             return Err(QuotaDenial::Repeated);
         }
-        let puts: Vec<(&[u8], u64)> = writes.revisions(objects).filter(|(key, _)| self.is_about(key)).collect();
+        let mut puts = writes.revisions(objects);
+        puts.retain(|(key, _)| self.is_about(key));
         let mut requested: BTreeMap<BudgetId, UsageDelta> = BTreeMap::new();
         let mut least = requested.clone();
         for (key, size) in &puts {

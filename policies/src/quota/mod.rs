@@ -101,7 +101,7 @@ impl Quota {
     }
 
     /// The limited resources, each with its usage and its limit.
-    fn bounds(&self, used: &Usage) -> impl Iterator<Item = (Resource, u64, u64)> {
+    pub fn bounds(&self, used: &Usage) -> impl Iterator<Item = (Resource, u64, u64)> {
         let bounds = [
             (Resource::Objects, used.objects, self.hard.objects),
             (Resource::Bytes, used.bytes, self.hard.bytes),

@@ -89,9 +89,12 @@ impl<'r> Writes<'r> {
     }
 
     /// Like [`Writes::puts`], including the stored objects that are put with `ignore_value`.
-    pub(super) fn revisions(&self, objects: &impl Objects) -> impl Iterator<Item = (&'r [u8], u64)> {
+    pub(super) fn revisions(&self, objects: &impl Objects) -> Vec<(&'r [u8], u64)> {
+        if self.kept_values.is_empty() {
+            return self.puts().collect();
+        }
         let kept = self.kept_values.iter().filter_map(|key| Some((*key, objects.object(key)?)));
-        Writes::of_puts(self.puts().chain(kept)).puts.into_iter()
+        Writes::of_puts(self.puts().chain(kept)).puts().collect()
     }
 
     /// Adds a put with `ignore_value`.

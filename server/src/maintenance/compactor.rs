@@ -23,7 +23,7 @@ use forebay_storage::{
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use super::shrink::FileUsage;
+use super::{disk_space::copy_guard, shrink::FileUsage};
 use crate::{
     backend::{Backend, BackendOp},
     metrics::CompactionMetrics,
@@ -231,7 +231,11 @@ impl Compaction {
                 usage.in_use,
                 "the db file keeps its size, because the disk has no room for a copy"
             );
-        } else if let Err(status) = self.backend.release_free_space() {
+            return;
+        }
+        let disk_guard = copy_guard(self.backend.db());
+        let obstacle = || self.backend.is_half_full().then_some("it would block writers").or_else(&disk_guard);
+        if let Err(status) = self.backend.defragment(&obstacle) {
             tracing::warn!(error = status.message(), "cannot release the free space of the db file");
         }
     }

@@ -9,7 +9,10 @@ use std::{
     time::Duration,
 };
 
-use forebay_storage::disk::{Disk, Space};
+use forebay_storage::{
+    db::Db,
+    disk::{Disk, Space},
+};
 
 use crate::member::Member;
 
@@ -17,6 +20,8 @@ use crate::member::Member;
 const RESERVE_MAX: u64 = 64 << 20;
 /// On a small disk, the reserve is this fraction of the disk: one eighth.
 const RESERVE_PART: u64 = 8;
+/// The most that a defragmentation writes between two of its checks.
+const COPY_STEP: i64 = 32 << 20;
 /// The interval between two checks.
 const INTERVAL: Duration = Duration::from_millis(250);
 
@@ -70,6 +75,14 @@ impl DiskReserve {
 pub(super) fn room(space: Space) -> i64 {
     let signed = |bytes: u64| i64::try_from(bytes).unwrap_or(i64::MAX);
     signed(space.free) - signed(RESERVE_MAX.min(space.total / RESERVE_PART))
+}
+
+/// Returns a check that stops a copy of the db file before it takes the reserve, and so makes the cluster read-only. If
+/// the reserve is already in use, a copy is the way out, and is not stopped.
+pub(super) fn copy_guard(db: &Db) -> impl Fn() -> Option<&'static str> {
+    let has_room = move |bytes: i64| db.disk_space().map_or(true, |space| room(space) >= bytes);
+    let had_room = has_room(0);
+    move || (had_room && !has_room(COPY_STEP)).then_some("the disk has no room for a copy of the db file")
 }
 
 impl Member {

@@ -3,10 +3,11 @@
 use std::time::Instant;
 
 use forebay_keyspace::RevisionHash;
-use forebay_proto::Error;
+use forebay_proto::{Error, etcdserverpb::AlarmType};
 use tokio::sync::OwnedSemaphorePermit;
 use tonic::Status;
 
+use super::disk_space::copy_guard;
 use crate::{
     member::{Member, queue_error_status},
     raft::QueueError,
@@ -42,7 +43,9 @@ impl Member {
         if stops_serving {
             self.0.serving.send_replace(false);
         }
-        let defragmented = self.0.backend.defragment();
+        // During the alarm, the copy cannot make it worse for writers, and is the way out.
+        let (is_read_only, disk_guard) = (self.is_alarm_raised(AlarmType::Nospace), copy_guard(self.0.backend.db()));
+        let defragmented = self.0.backend.defragment(&|| disk_guard().filter(|_| !is_read_only));
         // During the defragmentation there were two db files. Measure the free space again, so that the next write is
         // not refused for it.
         self.refresh_disk_reserve();

@@ -87,15 +87,13 @@ impl Member {
 
     /// The usage of all budgets.
     pub(crate) fn quota_usage(&self) -> Vec<BudgetUsage> {
-        let usage = self.0.quotas.usage(USAGE_MAX).into_iter();
-        let budgets = usage.map(|(quota, prefix, usage)| BudgetUsage {
-            quota,
-            prefix: prefix.into(),
+        self.0.quotas.fullest(USAGE_MAX, |quota, prefix, usage| BudgetUsage {
+            quota: quota.name.clone(),
+            prefix: Bytes::copy_from_slice(prefix),
             objects: usage.objects,
             bytes: usage.bytes,
             uncompacted_bytes: usage.uncompacted_bytes,
-        });
-        budgets.collect()
+        })
     }
 }
 

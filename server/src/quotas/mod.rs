@@ -208,17 +208,16 @@ impl Quotas {
         state.ledger.admit(id, &writes, &view)
     }
 
-    /// The usage of the `most` fullest budgets.
-    fn usage(&self, most: usize) -> Vec<(String, Vec<u8>, Usage)> {
+    /// Describes the `most` fullest budgets. `describe` gets the quota, the budget's prefix and its usage.
+    pub(crate) fn fullest<T>(&self, most: usize, mut describe: impl FnMut(&Quota, &[u8], &Usage) -> T) -> Vec<T> {
         let state = self.state.lock();
-        let name = |id: &BudgetId| state.ledger.quotas()[id.quota].name.clone();
         let mut budgets: Vec<_> = state.ledger.budgets().collect();
         if budgets.len() > most {
             let share = |(id, usage): &(&BudgetId, &Usage)| state.ledger.quotas()[id.quota].share_used(usage);
             budgets.select_nth_unstable_by(most, |a, b| share(b).total_cmp(&share(a)));
             budgets.truncate(most);
         }
-        budgets.into_iter().map(|(id, usage)| (name(id), id.prefix.clone(), *usage)).collect()
+        budgets.into_iter().map(|(id, usage)| describe(&state.ledger.quotas()[id.quota], &id.prefix, usage)).collect()
     }
 
     fn any(&self) -> bool {

@@ -7,9 +7,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use forebay_proto::{
+    Error,
     etcdserverpb::{
-        Compare, DeleteRangeRequest, LeaseGrantRequest, PutRequest, RangeRequest, RequestOp, ResponseHeader,
-        TxnRequest, TxnResponse, WatchCreateRequest,
+        Compare, DeleteRangeRequest, InternalRaftRequest, LeaseGrantRequest, PutRequest, RangeRequest, RequestOp,
+        ResponseHeader, TxnRequest, TxnResponse, WatchCreateRequest,
         compare::{CompareResult, CompareTarget, TargetUnion},
         range_request::{SortOrder, SortTarget},
         request_op::Request as Op,
@@ -182,8 +183,19 @@ impl Drop for WaitingKey {
     }
 }
 
+/// Deletes a key that the caller has put. If the caller's token or permission has ended while it waited, the member does
+/// so in its own name.
 async fn delete_or_warn(caller: &LocalClient, delete: &TxnRequest) {
-    if let Err(status) = caller.txn(delete).await {
+    let denials = [Error::InvalidAuthToken, Error::AuthOldRevision, Error::UserEmpty, Error::PermissionDenied];
+    let deleted = match caller.txn(delete).await {
+        Err(status) if denials.iter().any(|denial| status.message() == denial.message()) => {
+            let (member, txn) = (caller.member(), Some(delete.clone()));
+            let request = InternalRaftRequest { txn, ..Default::default() };
+            member.propose(&member.auth().root(), request, member.internal_deadline()).await.map(drop)
+        }
+        deleted => deleted.map(drop),
+    };
+    if let Err(status) = deleted {
         // The key is deleted when its lease expires.
         tracing::warn!(error = status.message(), "failed to delete the key of a client that no longer waits");
     }

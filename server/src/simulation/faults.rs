@@ -85,7 +85,7 @@ impl World {
             Fault::Membership => self.change_membership(id),
             Fault::Defragment => {
                 let running = self.machines[&id].running.as_ref().expect("it runs");
-                let defragmented = catch_failpoint(|| running.backend.defragment());
+                let defragmented = catch_failpoint(|| running.backend.defragment(&|| None));
                 if !matches!(defragmented, Some(Ok(()))) {
                     self.end(id);
                 }

@@ -214,6 +214,8 @@ async fn a_corrupt_member_refuses_writes_but_still_responds() {
 #[derive(Debug, Default)]
 struct SmallDisk {
     is_short: std::sync::atomic::AtomicBool,
+    /// Set if 26 MiB are free beside the reserve.
+    is_tight: std::sync::atomic::AtomicBool,
 }
 
 impl Disk for SmallDisk {
@@ -254,9 +256,30 @@ impl Disk for SmallDisk {
     }
 
     fn space(&self, _path: &Path) -> io::Result<Space> {
-        let free = if self.is_short.load(Ordering::Relaxed) { 1 << 20 } else { 1 << 40 };
+        let free = if self.is_short.load(Ordering::Relaxed) {
+            1 << 20
+        } else if self.is_tight.load(Ordering::Relaxed) {
+            90 << 20
+        } else {
+            1 << 40
+        };
         Ok(Space { free, total: 1 << 41 })
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_defragmentation_is_given_up_before_it_fills_the_disk() {
+    let disk = Arc::new(SmallDisk::default());
+    let node = Node::on_disk(disk.clone()).await;
+    for key in 0..20 {
+        node.put(put(&key.to_string(), &"v".repeat(1 << 20))).await.unwrap();
+    }
+    disk.is_tight.store(true, Ordering::Relaxed);
+    let (_, text) = refusal(node.defragment(DefragmentRequest {}).await);
+    assert!(text.ends_with("the disk has no room for a copy of the db file"), "{text}");
+    disk.is_tight.store(false, Ordering::Relaxed);
+    node.defragment(DefragmentRequest {}).await.unwrap();
+    assert_eq!(node.everything().await.len(), 20);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -4,11 +4,18 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use forebay_proto::{etcdserverpb::LeaseRevokeRequest, v3electionpb::*, v3lockpb::*};
+use forebay_proto::{
+    etcdserverpb::{
+        AuthUserDeleteRequest, AuthUserDeleteResponse, DeleteRangeResponse, LeaseRevokeRequest, RangeResponse,
+    },
+    v3electionpb::*,
+    v3lockpb::*,
+};
 use prost::Message;
 use tonic::{Code, Status};
 
-use crate::support::{Call, Node, bytes, compaction, delete, eventually, grant, metadata, put, refusal};
+use crate::auth::{log_in, set_up_auth};
+use crate::support::{Call, Node, bytes, compaction, delete, eventually, get, grant, metadata, put, refusal};
 
 const LOCK: &str = "/v3lockpb.Lock/Lock";
 const CAMPAIGN: &str = "/v3electionpb.Election/Campaign";
@@ -62,6 +69,30 @@ async fn a_lock_is_granted_in_the_order_of_arrival() {
     assert_eq!((&got.key[..], got.header.unwrap().revision), (&b"l/1"[..], 5));
     node.revoke(LeaseRevokeRequest { id: 1 }).await.unwrap();
     assert_eq!(third.next::<LockResponse>().await.unwrap().key, "l/2");
+}
+
+#[tokio::test]
+async fn a_waiter_whose_token_is_no_longer_valid_leaves_no_key() {
+    let node = with_leases(2).await;
+    set_up_auth(&node).await;
+    let (root, alice) = (log_in(&node, "root").await, log_in(&node, "alice").await);
+    let lock = |lease| LockRequest { name: bytes("a"), lease };
+    let is_waiting = async || {
+        node.call_with::<RangeResponse>("/etcdserverpb.KV/Range", root.clone(), &get("a/2")).await.unwrap().count == 1
+    };
+    node.call_with::<LockResponse>(LOCK, root.clone(), &lock(1)).await.unwrap();
+    let unlock = async {
+        eventually("alice waits", is_waiting).await;
+        let alice = AuthUserDeleteRequest { name: "alice".to_owned() };
+        node.call_with::<AuthUserDeleteResponse>("/etcdserverpb.Auth/UserDelete", root.clone(), &alice).await.unwrap();
+        node.call_with::<DeleteRangeResponse>("/etcdserverpb.KV/DeleteRange", root.clone(), &delete("a/1"))
+            .await
+            .unwrap();
+    };
+    let second = lock(2);
+    let (locked, ()) = tokio::join!(node.call_with::<LockResponse>(LOCK, alice, &second), unlock);
+    assert!(locked.is_err());
+    assert!(!is_waiting().await);
 }
 
 #[tokio::test]

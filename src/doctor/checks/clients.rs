@@ -49,6 +49,12 @@ pub(super) fn quotas(facts: &Facts) -> Option<Finding> {
     }
 }
 
+/// Returns true for `forebay server`, which has no operator API.
+fn is_member_alone(endpoint: &Endpoint) -> bool {
+    let has = |name: &str| endpoint.page.as_ref().and_then(|page| page.sum(name)).is_some();
+    has("forebay_server_leases") && !has("forebay_admission_seats")
+}
+
 fn uncounted_quota(facts: &Facts) -> Option<Finding> {
     facts.endpoints.iter().find_map(|endpoint| {
         let (labels, _) = endpoint.page.as_ref()?.samples("forebay_quota_bytes_uncounted").find(|(_, is)| *is > 0.0)?;
@@ -59,7 +65,8 @@ fn uncounted_quota(facts: &Facts) -> Option<Finding> {
 }
 
 fn fullest_quota(facts: &Facts) -> Option<Finding> {
-    let mut used: Vec<(f64, &Endpoint, String)> = Vec::new();
+    // Several endpoints may report the same budget. The highest usage counts.
+    let mut used: BTreeMap<[String; 3], (f64, &Endpoint, String)> = BTreeMap::new();
     for endpoint in &facts.endpoints {
         let Some(page) = &endpoint.page else { continue };
         let name = |labels: Labels<'_>| ["quota", "prefix", "resource"].map(|label| labels.get(label));
@@ -70,17 +77,23 @@ fn fullest_quota(facts: &Facts) -> Option<Finding> {
         for (labels, hard) in page.samples("forebay_quota_hard") {
             let budget = name(labels);
             let amount = amounts.get(&budget).copied().unwrap_or(0.0);
-            let [quota, prefix, resource] = budget;
-            if !shadow.contains(&quota) {
+            let [quota, prefix, resource] = &budget;
+            if !shadow.contains(quota) {
                 let evidence = format!("{quota} at {prefix} uses {amount:.0} of {hard:.0} {resource}");
-                used.push((amount / hard.max(1.0) * 100.0, endpoint, evidence));
+                let percent = amount / hard.max(1.0) * 100.0;
+                if used.get(&budget).is_none_or(|(most, ..)| percent > *most) {
+                    used.insert(budget, (percent, endpoint, evidence));
+                }
             }
         }
     }
     let total = used.len();
-    let full = used.iter().filter(|(percent, ..)| *percent >= 100.0).count();
-    let (percent, endpoint, evidence) = used.into_iter().max_by(|a, b| a.0.total_cmp(&b.0))?;
-    let next = facts.access.observe("quota", "quota", &endpoint.url);
+    let full = used.values().filter(|(percent, ..)| *percent >= 100.0).count();
+    let (percent, endpoint, evidence) = used.into_values().max_by(|a, b| a.0.total_cmp(&b.0))?;
+    let next = match is_member_alone(endpoint) {
+        true => facts.access.metrics(&endpoint.url, "^forebay_quota_"),
+        false => facts.access.observe("quota", "quota", &endpoint.url),
+    };
     Some(match percent {
         100.0.. => fail("quotas", format!("{full} of {total} quotas are full and refuse new data: {evidence}"), next),
         QUOTA_WARN_PERCENT.. => warn("quotas", format!("nearly full: {evidence}"), next),
@@ -147,7 +160,11 @@ pub(super) fn policy(facts: &Facts) -> Finding {
     if let Some(endpoint) = facts.endpoints.iter().find(is_stale) {
         let evidence =
             format!("{} still uses an older policy: its policy file is invalid, and its log says why", endpoint.url);
-        return warn("policy", evidence, facts.access.observe("policy status", "policy", &endpoint.url));
+        let next = match is_member_alone(endpoint) {
+            true => facts.access.metrics(&endpoint.url, "^forebay_admission_policy_"),
+            false => facts.access.observe("policy status", "policy", &endpoint.url),
+        };
+        return warn("policy", evidence, next);
     }
     let in_force = facts.endpoints.iter().find_map(|endpoint| Some((endpoint, endpoint.policy.as_ref()?)));
     match (in_force, as_operator(facts)) {

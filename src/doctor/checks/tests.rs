@@ -311,6 +311,11 @@ fn quotas_are_found_before_and_when_they_are_full() {
     assert_eq!(uncounted.verdict, CheckStatus::Warn);
     assert!(uncounted.evidence.contains("does not mirror the keys of logs"), "{}", uncounted.evidence);
     let mut facts = healthy_cluster();
+    for (endpoint, used) in facts.endpoints.iter_mut().zip([99, 100, 100]) {
+        endpoint.page = Some(quota(used, 1));
+    }
+    assert!(examine(&facts).iter().any(|finding| finding.evidence.starts_with("1 of 1 quotas are full")));
+    let mut facts = healthy_cluster();
     facts.endpoints[0].page = Some(quota(100, 0));
     assert!(examine(&facts).iter().all(|finding| finding.check != "quotas"), "a quota that only counts is no problem");
 }

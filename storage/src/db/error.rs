@@ -17,8 +17,8 @@ pub enum Error {
     /// The file could not grow. The transaction was undone as a whole.
     #[error("{}: no space to grow to {length} bytes: {source}", path.display())]
     NoSpace { path: PathBuf, length: u64, source: io::Error },
-    /// A defragmentation was stopped because a writer was waiting.
-    #[error("{}: defragmentation was aborted because it would block writers", path.display())]
+    /// A defragmentation was given up at its caller's request.
+    #[error("{}: defragmentation was given up", path.display())]
     GivenUp { path: PathBuf },
     /// Another process has the file open.
     #[error("{}: locked by another process", path.display())]

@@ -227,6 +227,10 @@ impl Disk for OsDisk {
 
     fn space(&self, path: &Path) -> io::Result<Space> {
         let stat = rustix::fs::statvfs(path)?;
+        if stat.f_blocks == 0 {
+            // This is so for ramfs, for tmpfs without a limit, and for some FUSE file systems.
+            return Err(io::Error::new(io::ErrorKind::Unsupported, "the file system reports no size"));
+        }
         Ok(Space { free: stat.f_bavail * stat.f_frsize, total: stat.f_blocks * stat.f_frsize })
     }
 }
