@@ -167,7 +167,7 @@ fn take_variables(given: &mut ParsedArguments, environment: &[(String, String)])
                 }
             }
             None if OTHERS.iter().any(|(other, only)| other == name && only.is_none_or(|only| only == value)) => {}
-            None => screen::print_error(&format!("Warning: unrecognized environment variable {name}={value}")),
+            None => screen::print_error(&format!("Warning: unrecognized environment variable {name}")),
         }
     }
     if given.is("debug") {

@@ -48,6 +48,7 @@ use crate::{
 };
 
 /// How long a quorum may take to answer a serializable read, after a lagging member answered it with an old state.
+/// The read also gets twice the time that it took there, because a large list takes seconds.
 const QUORUM_MAX: Duration = Duration::from_secs(2);
 
 /// Checks the revisions in the responses to forwarded calls.
@@ -263,7 +264,7 @@ impl RevisionTracker {
         let (head, body) = call.request.into_parts();
         let linearizable_request =
             framed(call.method, call.deadline, call.admitted.clone(), head.clone(), &linearizable_request);
-        let request = http::Request::from_parts(head, body);
+        let (request, began) = (http::Request::from_parts(head, body), Instant::now());
         let (response_header, response) = read_header(inner.handle(Box::new(Call { request, ..*call })).await?).await?;
         match response_header {
             Some(response_header) if is_older(&response_header, &before) => {}
@@ -275,7 +276,7 @@ impl RevisionTracker {
             }
         }
         drop(response);
-        let answered = time::timeout(QUORUM_MAX, inner.handle(linearizable_request)).await;
+        let answered = time::timeout(QUORUM_MAX + 2 * began.elapsed(), inner.handle(linearizable_request)).await;
         let response = answered.map_err(|_| CallFailure::Refused(Error::Timeout.into()))??;
         Ok(self.record_when_sent(response, before))
     }

@@ -280,7 +280,7 @@ impl Backend {
         metrics.defragmenting.set(1);
         let timer = metrics.defragment_seconds.start_timer();
         let defragmented = self.shared.db.defragment_while(&is_wanted).map_err(|error| match reason.get() {
-            Some(reason) => Status::unknown(format!("forebay: defragmentation was given up, because {reason}")),
+            Some(reason) => given_up(reason),
             None => unknown(error),
         });
         timer.observe_duration();
@@ -349,6 +349,11 @@ impl Backend {
         let _ = self.shared.commit();
         self.shared.db.close();
     }
+}
+
+/// The error of a defragmentation that was given up.
+pub(crate) fn given_up(reason: &str) -> Status {
+    Status::unknown(format!("forebay: defragmentation was given up, because {reason}"))
 }
 
 impl Drop for Backend {

@@ -318,6 +318,10 @@ fn open_files(config: &Config, memory: &MemoryLimit, disk: Arc<dyn Disk>) -> Res
     if is_member_dir(&config.data_dir) {
         return Err(StartError::MemberDir(config.data_dir.clone()));
     }
+    let unused = config.data_dir.join("member").join("wal");
+    if config.wal_dir.as_deref().and_then(log_written_at).is_some_and(|own| log_written_at(&unused) > Some(own)) {
+        return Err(StartError::NewerLog { log: config.wal_path(), unused });
+    }
     let dir = LockedDataDir::lock(disk.clone(), &config.snap_path().join("db"), &config.wal_path())?;
     make_directory(&config.data_dir)?;
     make_directory(&config.snap_path())?;
@@ -334,6 +338,12 @@ fn open_files(config: &Config, memory: &MemoryLimit, disk: Arc<dyn Disk>) -> Res
         Ok::<_, StartError>((db, state, log))
     })?;
     Ok((dir, db, state, log))
+}
+
+/// Returns when the log in a directory was last written; `None` if there is no log.
+fn log_written_at(dir: &Path) -> Option<SystemTime> {
+    let segments = dir.read_dir().ok()?.flatten().filter(|entry| entry.path().extension() == Some("wal".as_ref()));
+    segments.filter_map(|segment| segment.metadata().ok()?.modified().ok()).max()
 }
 
 /// Returns true if the member would continue a db file with the log of another cluster.

@@ -58,6 +58,10 @@ const LARGE_BYTES: u64 = 1 << 20;
 /// The intended size of a page. A large value needs fewer round trips. A small value lets other requests get a seat
 /// sooner.
 const PAGE_BYTES: u64 = 1 << 20;
+/// For each page, etcd visits all later keys of the range to count them. So in a large range, a page has at least one
+/// in this many of them, and may be as large as `PAGE_BYTES_MAX`.
+const KEYS_PER_OBJECT: u64 = 32;
+const PAGE_BYTES_MAX: u64 = 8 << 20;
 /// Objects in the first page if the size of the objects is unknown.
 const PAGE_OBJECTS: u64 = 500;
 /// Objects in a page at most. Small objects cost time too.
@@ -142,7 +146,7 @@ impl<S: Handler> PagedListLayer<S> {
         let (head, body) = call.request.into_parts();
         let summary = admitted.summary.as_ref().expect("a list has a summary");
         let keys = summary.keys.first().expect("a list has keys").clone();
-        let keys = (keys, admitted.token.filter(|_| admitted.client.user.is_none()));
+        let keys = (keys, admitted.class.level, admitted.token.filter(|_| admitted.client.user.is_none()));
         let identity = RequestIdentity::new(&head.headers, &call.message);
         let reading = PagedRead {
             inner: Arc::clone(&self.inner),
@@ -215,18 +219,25 @@ impl<S: Handler> PagedRead<S> {
         let limit = limit(self.range);
         // For etcd, a negative revision is the current one, too.
         let mut assembly = ListAssembly::new(self.memory.empty_reservation(), self.range.revision.max(0));
+        let mut linearizable = None;
         loop {
             let left = limit - assembly.objects();
-            let request = page::request(&self.message, assembly.next(), objects.min(left));
+            let request =
+                page::request(linearizable.as_ref().unwrap_or(&self.message), assembly.next(), objects.min(left));
             let response = self.inner.handle(self.call(request)).boxed().await?;
             let message = match page::read(response, assembly.reserved(), MEMORY_WAIT_MAX).await? {
                 Ok(message) => message,
                 Err(status) if assembly.was_compacted_meanwhile(&status) => return Ok(None),
+                // A serializable list has reached a member that lags.
+                Err(status) if linearizable.is_none() && assembly.was_too_early(&status) => {
+                    linearizable = Some(page::linearizable(&self.message));
+                    continue;
+                }
                 Err(status) => return Ok(Some(AssembledList::status(status))),
             };
             let page = page::split(&message)
                 .ok_or_else(|| CallFailure::Broken("the upstream sent an invalid Range response".into()))?;
-            objects = (PAGE_BYTES * page.objects / page.bytes().max(1)).clamp(1, PAGE_OBJECTS_MAX);
+            objects = next_page_objects(&page);
             assembly.add(page);
             if !assembly.has_more() || assembly.objects() >= limit {
                 return Ok(Some(assembly.finish()));
@@ -240,7 +251,32 @@ impl<S: Handler> PagedRead<S> {
     }
 }
 
+/// The number of objects in the page after this one.
+fn next_page_objects(page: &page::Page) -> u64 {
+    let fitting = |bytes: u64| bytes * page.objects / page.bytes().max(1);
+    (page.count / KEYS_PER_OBJECT).clamp(fitting(PAGE_BYTES), fitting(PAGE_BYTES_MAX)).clamp(1, PAGE_OBJECTS_MAX)
+}
+
 /// The most objects that the client wants.
 fn limit(range: RangeSummary) -> u64 {
     u64::try_from(range.limit).ok().filter(|limit| *limit > 0).unwrap_or(u64::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pages_grow_with_the_keys_that_etcd_must_count() {
+        let next = |count, object_bytes| {
+            next_page_objects(&page::Page {
+                objects: 1,
+                count,
+                records: vec![0; object_bytes].into(),
+                ..Default::default()
+            })
+        };
+        assert_eq!([2_000, 160_000, 1_000_000].map(|count| next(count, 1 << 10)), [1_024, 5_000, 8_192]);
+        assert_eq!([next(1_000_000, 10), next(1_000_000, 9 << 20)], [PAGE_OBJECTS_MAX, 1]);
+    }
 }

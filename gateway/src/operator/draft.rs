@@ -7,7 +7,7 @@
 use std::net::IpAddr;
 
 use forebay_policies::{
-    Client, Cost, ExpectedObjects, Mode, Policy, Request, Rpc, Rule, Subject, builtin::CATCH_ALL, file, prefix,
+    Client, Cost, ExpectedObjects, Limits, Mode, Policy, Request, Rpc, Rule, Subject, builtin::CATCH_ALL, file, prefix,
 };
 use forebay_proto::KeyRange;
 use serde::Deserialize;
@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 
 use crate::{admission::AdmissionState, reporting::WINDOW};
 
-/// Traffic as the accounting knows it.
+/// Traffic as the accounting knows it, without the refused requests.
 struct Traffic {
     client: String,
     prefix: Vec<u8>,
@@ -43,12 +43,13 @@ impl AdmissionState {
                 row.client == client && row.rpc.name() == rpc && row.prefix.escape_ascii().to_string() == prefix
             });
             let row = row.ok_or("this client is gone from the list")?;
-            let requests = row.last.requests.max(1);
+            let served = row.last.requests.saturating_sub(row.last.refused);
+            let requests = served.max(1);
             Traffic {
                 client,
                 prefix: row.prefix.clone(),
                 rpc: row.rpc,
-                requests_per_second: row.last.requests as f64 / WINDOW.as_secs_f64(),
+                requests_per_second: served as f64 / WINDOW.as_secs_f64(),
                 objects: row.last.objects / requests,
                 bytes: row.last.bytes / requests,
             }
@@ -81,23 +82,25 @@ fn draft(traffic: &Traffic, policy: &Policy) -> Result<Value, String> {
         prefix => format!(", keys: [{0}], touching: [{0}]", quoted(prefix)),
     };
     let name = free_name(&format!("limit-{}", traffic.rpc.name().to_lowercase()), policy);
-    let level = level(traffic, policy)?;
+    let present = present_rule(traffic, policy)?;
+    let level = policy.level(present.level).name.as_str();
     let rate = (traffic.requests_per_second / 2.0).ceil().max(1.0);
+    // Only the first enforced rule applies, so the draft must repeat the limits of the rule that it replaces.
+    let others = yaml_fields(&Limits { requests: None, burst: None, ..present.limits });
+    let limits = [vec![format!("requests: {rate:.0}/s")], others].concat().join(", ");
+    let total = match yaml_fields(&present.total).join(", ") {
+        fields if fields.is_empty() => fields,
+        fields => format!("      total: {{{fields}}}\n"),
+    };
     let rule = format!(
         "    - name: {name}\n      matchingPrecedence: {}\n      mode: Shadow\n      \
          match: {{subjects: [{}], rpcs: [{}]{keys}}}\n      priorityLevel: {level}\n      \
-         limits: {{requests: {rate:.0}/s}}\n      onLimit: Queue\n",
+         limits: {{{limits}}}\n{total}      onLimit: Queue\n",
         first_precedence(policy),
         quoted(&subject),
         traffic.rpc.name(),
     );
-    let levels = match level {
-        CATCH_ALL => String::new(),
-        level => format!("  priorityLevels:\n    - {{name: {level}}}\n"),
-    };
-    let whole = format!(
-        "apiVersion: forebay.dev/v1alpha1\nkind: TrafficPolicy\nmetadata: {{name: mine}}\nspec:\n{levels}  flowRules:\n{rule}"
-    );
+    let whole = file_with(&rule, level, policy);
     match file::load(&whole) {
         Ok(loaded) => match loaded.warnings.first() {
             None => Ok(json!({"rule": rule, "file": whole})),
@@ -108,6 +111,27 @@ fn draft(traffic: &Traffic, policy: &Policy) -> Result<Value, String> {
             Err(format!("no rule can limit this traffic: {reason}"))
         }
     }
+}
+
+/// Returns a complete file with the rule. Any file replaces the built-in policy, so it repeats that one if it is active.
+fn file_with(rule: &str, level: &str, active: &Policy) -> String {
+    if active.rules == Policy::builtin().rules {
+        let (_comment, builtin) = Policy::builtin_text().split_once('\n').unwrap_or_default();
+        return builtin.replacen("name: builtin", "name: mine", 1) + rule;
+    }
+    let levels = match level {
+        CATCH_ALL => String::new(),
+        level => format!("  priorityLevels:\n    - {{name: {level}}}\n"),
+    };
+    format!(
+        "apiVersion: forebay.dev/v1alpha1\nkind: TrafficPolicy\nmetadata: {{name: mine}}\nspec:\n{levels}  flowRules:\n{rule}"
+    )
+}
+
+/// Returns the limits that are set, each as `name: value`.
+fn yaml_fields(limits: &Limits) -> Vec<String> {
+    let field = |(name, value): (&String, &Value)| format!("{name}: {}", value.to_string().trim_matches('"'));
+    json!(limits).as_object().into_iter().flatten().map(field).collect()
 }
 
 /// Returns the pattern that matches one client.
@@ -156,14 +180,14 @@ fn protects(rule: &Rule, policy: &Policy) -> bool {
     policy.level(rule.level).exempt || is_unlimited && (names_clients || names_keys)
 }
 
-/// Returns the level that the traffic has now, so that the rule changes nothing but the limit.
-fn level<'a>(traffic: &Traffic, policy: &'a Policy) -> Result<&'a str, String> {
+/// Returns the rule that applies to the traffic now.
+fn present_rule<'a>(traffic: &Traffic, policy: &'a Policy) -> Result<&'a Rule, String> {
     let client = Client::default().with(&traffic.client)?;
     let keys = [prefix::range(&traffic.prefix)];
     let request = Request { keys: &keys, bytes: traffic.bytes, ..Request::new(&client, traffic.rpc) };
     let object_bytes = traffic.bytes / traffic.objects.max(1);
     let cost = Cost::predict(&request, Some(ExpectedObjects { objects: traffic.objects, object_bytes }));
-    Ok(&policy.level(policy.classify(&request, &cost).level).name)
+    Ok(policy.rule(policy.classify(&request, &cost).rule))
 }
 
 /// Returns a precedence before that of all rules of the file, or the lowest that is free.
@@ -225,6 +249,25 @@ mod tests {
         let second = draft(&traffic("ip=10.0.0.1", b"/a/", Rpc::Put), &policy).expect("a draft");
         let rule = second["rule"].as_str().expect("a rule");
         assert!(rule.contains("name: limit-put-2\n") && rule.contains("matchingPrecedence: 98\n"), "{rule}");
+    }
+
+    #[test]
+    fn a_draft_keeps_what_protects_the_upstream_now() {
+        let lists =
+            Traffic { objects: 100_000, bytes: 1 << 28, ..traffic("ip=10.0.0.1", b"/registry/jobs/", Rpc::Range) };
+        let drafted = |policy: &Policy| {
+            file::load(draft(&lists, policy).expect("a draft")["file"].as_str().expect("a file")).expect("valid").policy
+        };
+        let rule = |policy: &Policy, name: &str| policy.rules.iter().find(|rule| rule.name == name).cloned();
+        assert!(rule(&drafted(&Policy::builtin()), "elections").is_some());
+        let kubernetes = file::load(&Policy::kubernetes_text().replace("Shadow", "Enforce")).expect("valid").policy;
+        let old = present_rule(&lists, &kubernetes).expect("a rule");
+        let new = rule(&drafted(&kubernetes), "limit-range").expect("the draft");
+        assert!(old.limits.load.is_some() && old.limits.concurrency.is_some(), "{old:?}");
+        assert_eq!(
+            (new.limits.load, new.limits.concurrency, &new.total),
+            (old.limits.load, old.limits.concurrency, &old.total)
+        );
     }
 
     #[test]

@@ -90,7 +90,6 @@ impl EndpointList {
             let is_over = keeper.removed_at.is_some_and(|removed_at| removed_at.elapsed() > DRAIN_TIME);
             if is_over {
                 keeper.task.abort();
-                self.cluster.forget(keeper.endpoint.index);
             }
             !is_over
         });
@@ -109,6 +108,7 @@ impl EndpointList {
         {
             for gone in list.extract_if(.., |endpoint| !is_wanted(endpoint)) {
                 tracing::info!(endpoint = %gone.address, "removed an endpoint that is no longer in the member list");
+                self.cluster.retire(gone.index);
                 self.context.metrics.remove_endpoint(&gone.address.to_string());
                 let keeper = keepers.all.iter_mut().find(|keeper| Arc::ptr_eq(&keeper.endpoint, &gone));
                 keeper.expect("invariant: every endpoint has a keeper").removed_at = Some(Instant::now());
@@ -124,7 +124,7 @@ impl EndpointList {
         let is_free = |index: &usize| keepers.all.iter().all(|keeper| keeper.endpoint.index != *index);
         let index = (0..Address::MAX).find(is_free)?;
         let EndpointContext { config, connector, via, metrics, unread, changed } = &self.context;
-        self.cluster.forget(index);
+        self.cluster.admit(index);
         let metrics = metrics.endpoint(&address.to_string());
         let (cluster, unread) = (Arc::clone(&self.cluster), Arc::clone(unread));
         let endpoint = Arc::new(Endpoint::new(index, address, metrics, cluster, unread, changed.clone()));

@@ -5,7 +5,7 @@ use std::{
     net::SocketAddr,
     sync::{
         Arc,
-        atomic::{AtomicUsize, Ordering},
+        atomic::{AtomicBool, AtomicUsize, Ordering},
     },
     time::Duration,
 };
@@ -62,6 +62,8 @@ struct Store(Arc<Inner>);
 struct Inner {
     keys: BTreeMap<Bytes, Bytes>,
     takes: Duration,
+    /// Set if a serializable read of any given revision comes too early.
+    lags: AtomicBool,
     seen: Mutex<Vec<ReceivedCall>>,
     running: AtomicUsize,
     /// Maximum number of calls at the same time, without streams.
@@ -123,6 +125,9 @@ impl Store {
         self.0.running.fetch_sub(1, Ordering::SeqCst);
         match path.as_str() {
             RANGE => match RangeRequest::decode(message) {
+                Ok(asked) if asked.serializable && asked.revision > 0 && self.0.lags.load(Ordering::SeqCst) => {
+                    grpc::refuse(tonic::Status::from(forebay_proto::Error::FutureRev))
+                }
                 Ok(asked) => grpc::reply_message(&self.range(&asked)),
                 Err(error) => grpc::refuse(tonic::Status::internal(format!("unmarshalling: {error}"))),
             },

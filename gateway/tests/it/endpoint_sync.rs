@@ -80,7 +80,7 @@ async fn a_removed_member_does_not_outvote_a_restored_cluster() {
         Config { endpoint_sync: Some(EndpointSync { interval: INTERVAL, is_explicit: true }), ..Config::default() };
     let (gateway, pool, _) = remote_gateway(&config, "a,b", 1, Arc::new(FakeConnector(fakes.to_vec())));
     let restore = async {
-        sleep(Duration::from_secs(90)).await;
+        sleep(Duration::from_secs(20)).await;
         belongs(&fakes[1], 8);
         sleep(Duration::from_secs(10)).await;
     };

@@ -21,7 +21,7 @@ const RESERVE_MAX: u64 = 64 << 20;
 /// On a small disk, the reserve is this fraction of the disk: one eighth.
 const RESERVE_PART: u64 = 8;
 /// The most that a defragmentation writes between two of its checks.
-const COPY_STEP: i64 = 32 << 20;
+const COPY_STEP: u64 = 64 << 20;
 /// The interval between two checks.
 const INTERVAL: Duration = Duration::from_millis(250);
 
@@ -81,8 +81,8 @@ pub(super) fn room(space: Space) -> i64 {
 /// the reserve is already in use, a copy is the way out, and is not stopped.
 pub(super) fn copy_guard(db: &Db) -> impl Fn() -> Option<&'static str> {
     let has_room = move |bytes: i64| db.disk_space().map_or(true, |space| room(space) >= bytes);
-    let had_room = has_room(0);
-    move || (had_room && !has_room(COPY_STEP)).then_some("the disk has no room for a copy of the db file")
+    let (had_room, step) = (has_room(0), COPY_STEP.min(db.size_in_use()).cast_signed());
+    move || (had_room && !has_room(step)).then_some("the disk has no room for a copy of the db file")
 }
 
 impl Member {

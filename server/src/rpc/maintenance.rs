@@ -31,7 +31,7 @@ const SNAPSHOT_PRIORITY: i32 = 10;
 const SNAPSHOT_RATE_MIN: u64 = 256 << 10;
 /// The time by which a client may be late at that rate.
 const SNAPSHOT_GRACE: Duration = Duration::from_secs(30);
-const TOO_SLOW: &str = "the client reads the snapshot too slowly, and other clients are waiting";
+const TOO_SLOW: &str = "the client reads the snapshot too slowly";
 
 pub(super) async fn status(member: &Member, request: Request) -> Result<Response, Status> {
     rights::unary::<StatusRequest>(member, request).await?;

@@ -82,6 +82,17 @@ pub enum StartError {
         /// The db file.
         db: PathBuf,
     },
+    /// The data directory has a newer log than `--wal-dir`. A restore without that flag leaves this.
+    #[error(
+        "{unused} has a newer log than --wal-dir {log}. If a restore wrote it, move the old log away, and the new one to \
+         its place. Otherwise, delete {unused}"
+    )]
+    NewerLog {
+        /// The configured directory of the log.
+        log: PathBuf,
+        /// The default directory of the log.
+        unused: PathBuf,
+    },
     /// The db file has data that is not safe to use without its log.
     #[error(
         "the db file {db} has data, but {log} has no log; check --wal-dir, and that its volume is mounted. If the log \

@@ -214,7 +214,7 @@ async fn a_corrupt_member_refuses_writes_but_still_responds() {
 #[derive(Debug, Default)]
 struct SmallDisk {
     is_short: std::sync::atomic::AtomicBool,
-    /// Set if 26 MiB are free beside the reserve.
+    /// Set if 10 MiB are free beside the reserve.
     is_tight: std::sync::atomic::AtomicBool,
 }
 
@@ -259,7 +259,7 @@ impl Disk for SmallDisk {
         let free = if self.is_short.load(Ordering::Relaxed) {
             1 << 20
         } else if self.is_tight.load(Ordering::Relaxed) {
-            90 << 20
+            74 << 20
         } else {
             1 << 40
         };
@@ -274,11 +274,12 @@ async fn a_defragmentation_is_given_up_before_it_fills_the_disk() {
     for key in 0..20 {
         node.put(put(&key.to_string(), &"v".repeat(1 << 20))).await.unwrap();
     }
+    // This also measures the disk, so that the writes above no longer count against the reserve.
+    node.defragment(DefragmentRequest {}).await.unwrap();
     disk.is_tight.store(true, Ordering::Relaxed);
     let (_, text) = refusal(node.defragment(DefragmentRequest {}).await);
     assert!(text.ends_with("the disk has no room for a copy of the db file"), "{text}");
-    disk.is_tight.store(false, Ordering::Relaxed);
-    node.defragment(DefragmentRequest {}).await.unwrap();
+    node.put(put("0", "writes go on")).await.unwrap();
     assert_eq!(node.everything().await.len(), 20);
 }
 

@@ -450,6 +450,23 @@ async fn the_log_of_another_cluster_is_refused_and_neither_is_changed() {
 }
 
 #[tokio::test]
+async fn a_member_does_not_use_an_old_log_if_its_data_directory_has_a_newer_one() {
+    let dir = Arc::new(new_dir());
+    let start = async |wal_dir: Option<&str>| {
+        let change = |config: &mut Config| config.wal_dir = wal_dir.map(|name| dir.path().join(name));
+        Node::try_on_disk(dir.clone(), Arc::new(OsDisk), change).await
+    };
+    let old = start(Some("log")).await.unwrap();
+    old.put(put("old", "")).await.unwrap();
+    old.member.stop().await;
+    // This leaves the same kind of files as a restore without --wal-dir.
+    std::fs::remove_dir_all(old.member.config().data_dir.join("member")).unwrap();
+    start(None).await.unwrap().member.stop().await;
+    let error = start(Some("log")).await.err().expect("the old log is refused").to_string();
+    assert!(error.contains("has a newer log than --wal-dir"), "{error}");
+}
+
+#[tokio::test]
 async fn a_single_member_without_its_log_starts_only_by_force_and_then_with_any_id() {
     let dir = Arc::new(new_dir());
     let start = async |force_new_cluster: bool, token: &str| {

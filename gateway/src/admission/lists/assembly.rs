@@ -54,6 +54,11 @@ impl ListAssembly {
         self.revision == 0 && self.next.is_some() && response::status(status).message() == Error::Compacted.message()
     }
 
+    /// Returns true if a page failed because its member does not have the first page's revision yet.
+    pub(super) fn was_too_early(&self, status: &HeaderMap) -> bool {
+        self.next.is_some() && response::status(status).message() == Error::FutureRev.message()
+    }
+
     pub(super) fn objects(&self) -> u64 {
         self.objects
     }

@@ -44,6 +44,13 @@ pub(super) fn request(message: &Bytes, start: Option<&PageStart>, limit: u64) ->
     frame.freeze()
 }
 
+/// The client's message as a linearizable request.
+pub(super) fn linearizable(message: &Bytes) -> Bytes {
+    let mut changed = message.to_vec();
+    encoding::bool::encode(7, &false, &mut changed);
+    changed.into()
+}
+
 /// Reads the message of a page, or the status that the upstream returned instead. The memory is reserved before the
 /// message is read.
 pub(super) async fn read(
@@ -108,6 +115,8 @@ pub(super) struct Page {
     pub(super) after: Bytes,
     pub(super) objects: u64,
     pub(super) more: bool,
+    /// The number of keys from the page's start to the end of the range.
+    pub(super) count: u64,
     /// The revision in the header.
     pub(super) revision: i64,
     /// The key of the last record.
@@ -148,6 +157,10 @@ pub(super) fn split(message: &Bytes) -> Option<Page> {
                 page.objects += 1;
             }
             (3, FieldValue::Varint(more)) => page.more = more != 0,
+            (4, FieldValue::Varint(count)) => {
+                page.count = count;
+                after.put_slice(&message[begin..end]);
+            }
             _ => after.put_slice(&message[begin..end]),
         }
     }

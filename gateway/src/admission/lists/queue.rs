@@ -10,6 +10,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use forebay_policies::LevelId;
 use forebay_proto::KeyRange;
 use futures::{
     FutureExt as _,
@@ -21,9 +22,10 @@ use tokio::time;
 
 use crate::admission::identity::TokenId;
 
-/// The keys of a list, and its token if the user is not known. Such a list may hang, because etcd waits for a simple
-/// token that names a future raft index, so lists of other tokens must not wait behind it.
-pub(super) type QueueKey = (KeyRange, Option<TokenId>);
+/// The keys of a list, its priority level, and its token if the user is not known. A list of another level may wait long
+/// for its seats. One with an unknown token may hang, because etcd waits for a simple token that names a future raft
+/// index.
+pub(super) type QueueKey = (KeyRange, LevelId, Option<TokenId>);
 
 /// Identifies equal calls. Two calls with the same message and the same credentials get the same response.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -176,7 +178,7 @@ mod tests {
     }
 
     fn keys() -> QueueKey {
-        (KeyRange::Range("a".into(), "b".into()), None)
+        (KeyRange::Range("a".into(), "b".into()), forebay_policies::Policy::builtin().rules[0].level, None)
     }
 
     struct Lists {

@@ -11,6 +11,7 @@
 //! the first writes, and would win a tie.
 
 use std::{
+    collections::BTreeSet,
     sync::{
         OnceLock,
         atomic::{AtomicU64, Ordering},
@@ -34,8 +35,8 @@ pub(crate) struct ClusterCheck {
     reported: Box<[AtomicU64]>,
     /// ID of the cluster that is used; 0 until an endpoint has reported an ID.
     ours: AtomicU64,
-    /// Serializes decisions.
-    deciding: Mutex<()>,
+    /// The endpoints that have left the list, but may still be probed. The lock also serializes decisions.
+    retired: Mutex<BTreeSet<usize>>,
     /// Number of endpoints that the gateway was started with.
     configured: usize,
     /// Set when so many endpoints have answered that the others cannot change the first decision.
@@ -50,7 +51,7 @@ impl ClusterCheck {
         ClusterCheck {
             reported: (0..capacity).map(|_| AtomicU64::new(0)).collect(),
             ours: AtomicU64::new(0),
-            deciding: Mutex::new(()),
+            retired: Mutex::default(),
             configured,
             has_enough_reports: watch::Sender::new(false),
             start_deadline: OnceLock::new(),
@@ -70,9 +71,16 @@ impl ClusterCheck {
         reported != 0 && reported != self.ours.load(Ordering::Relaxed)
     }
 
-    /// Forgets the ID of a former endpoint, so that it no longer votes.
-    pub(crate) fn forget(&self, endpoint: usize) {
+    /// Takes the vote from an endpoint that has left the list.
+    pub(crate) fn retire(&self, endpoint: usize) {
+        let mut retired = self.retired.lock();
+        retired.insert(endpoint);
         self.reported[endpoint].store(0, Ordering::Relaxed);
+    }
+
+    /// Lets a new endpoint vote, also if a former one had its index.
+    pub(crate) fn admit(&self, endpoint: usize) {
+        self.retired.lock().remove(&endpoint);
     }
 
     /// Records the cluster ID that an endpoint has reported, and decides again which cluster is used.
@@ -80,7 +88,10 @@ impl ClusterCheck {
         if id == 0 || self.reported[endpoint].load(Ordering::Relaxed) == id {
             return;
         }
-        let _deciding = self.deciding.lock();
+        let retired = self.retired.lock();
+        if retired.contains(&endpoint) {
+            return;
+        }
         self.reported[endpoint].store(id, Ordering::Relaxed);
         let reported: Vec<u64> = self.reported.iter().map(|reported| reported.load(Ordering::Relaxed)).collect();
         let deadline = *self.start_deadline.get_or_init(|| Instant::now() + START_WAIT_MAX);

@@ -22,6 +22,17 @@ async fn identical_lists_share_paged_reads() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_serializable_list_continues_if_a_later_page_reaches_a_member_that_lags() {
+    let setup = Setup::new(Store::new(12_345, 300, Duration::from_secs(1)), Policy::builtin());
+    setup.store.0.lags.store(true, Ordering::SeqCst);
+    let answer = setup.call(request(RANGE, RangeRequest { serializable: true, ..list() }.encode_to_vec())).await;
+    assert_eq!(answer.status(), (0, String::new()));
+    assert_eq!(RangeResponse::decode(answer.messages[0].clone()).unwrap(), setup.store.range(&list()));
+    let pages = setup.store.received(RANGE).into_iter().map(|seen| RangeRequest::decode(seen.message).unwrap());
+    assert_eq!(pages.filter(|page| page.revision == 0).count(), 1, "the list does not begin again");
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_list_that_queues_too_long_is_refused() {
     let setup = Setup::new(Store::new(12_345, 300, Duration::from_secs(1)), Policy::builtin());
     let keys = RangeRequest { keys_only: true, ..list() };
