@@ -20,7 +20,8 @@ pub struct RequestShape {
     pub limit: u64,
     pub answer: RangeContent,
     pub elects: bool,
-    /// True if the response shows how many objects there are, so that [`SizeEstimates`](crate::SizeEstimates) learns from it.
+    /// True if the response shows how many objects there are, so that [`SizeEstimates`](crate::SizeEstimates) learns
+    /// from it.
     pub reveals_sizes: bool,
     /// The puts, as indices into `keys`.
     pub puts: SmallVec<[u32; 1]>,

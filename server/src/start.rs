@@ -318,11 +318,11 @@ fn open_files(config: &Config, memory: &MemoryLimit, disk: Arc<dyn Disk>) -> Res
     if is_member_dir(&config.data_dir) {
         return Err(StartError::MemberDir(config.data_dir.clone()));
     }
+    let dir = LockedDataDir::lock(disk.clone(), &config.snap_path().join("db"), &config.wal_path())?;
     let unused = config.data_dir.join("member").join("wal");
     if config.wal_dir.as_deref().and_then(log_written_at).is_some_and(|own| log_written_at(&unused) > Some(own)) {
         return Err(StartError::NewerLog { log: config.wal_path(), unused });
     }
-    let dir = LockedDataDir::lock(disk.clone(), &config.snap_path().join("db"), &config.wal_path())?;
     make_directory(&config.data_dir)?;
     make_directory(&config.snap_path())?;
     let options = db::Options { sync: !config.unsafe_no_fsync, disk, ..db::Options::default() };

@@ -1,9 +1,9 @@
 //! Reads large lists in pages, so that neither the upstream nor the gateway holds many of them at once.
 //!
 //! A list that is large or of unknown size is read in pages at one revision. The pages are joined to the response that
-//! the upstream would have given. Lists of the same keys run one after another. A request that equals a waiting one
-//! joins it, and both get the same response. So a crowd of equal requests costs the upstream two lists, and the gateway
-//! the memory of one or two.
+//! the upstream would have given. Lists of the same keys and priority level run one after another. A request that
+//! equals a waiting one joins it, and both get the same response. So a crowd of equal requests costs the upstream two
+//! lists, and the gateway the memory of one or two.
 //!
 //! A request never joins a list that has begun. That list may have a revision from before the request, which a
 //! linearizable read must not return.
@@ -61,7 +61,7 @@ const PAGE_BYTES: u64 = 1 << 20;
 /// For each page, etcd visits all later keys of the range to count them. So in a large range, a page has at least one
 /// in this many of them, and may be as large as `PAGE_BYTES_MAX`.
 const KEYS_PER_OBJECT: u64 = 32;
-const PAGE_BYTES_MAX: u64 = 8 << 20;
+const PAGE_BYTES_MAX: u64 = 4 << 20;
 /// Objects in the first page if the size of the objects is unknown.
 const PAGE_OBJECTS: u64 = 500;
 /// Objects in a page at most. Small objects cost time too.
@@ -276,7 +276,7 @@ mod tests {
                 ..Default::default()
             })
         };
-        assert_eq!([2_000, 160_000, 1_000_000].map(|count| next(count, 1 << 10)), [1_024, 5_000, 8_192]);
+        assert_eq!([2_000, 96_000, 1_000_000].map(|count| next(count, 1 << 10)), [1_024, 3_000, 4_096]);
         assert_eq!([next(1_000_000, 10), next(1_000_000, 9 << 20)], [PAGE_OBJECTS_MAX, 1]);
     }
 }

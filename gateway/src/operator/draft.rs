@@ -7,7 +7,8 @@
 use std::net::IpAddr;
 
 use forebay_policies::{
-    Client, Cost, ExpectedObjects, Limits, Mode, Policy, Request, Rpc, Rule, Subject, builtin::CATCH_ALL, file, prefix,
+    Client, Cost, ExpectedObjects, Limits, Mode, OnLimit, Policy, Request, Rpc, Rule, Scope, Subject, Work,
+    builtin::CATCH_ALL, file, prefix, units::Rate,
 };
 use forebay_proto::KeyRange;
 use serde::Deserialize;
@@ -84,21 +85,13 @@ fn draft(traffic: &Traffic, policy: &Policy) -> Result<Value, String> {
     let name = free_name(&format!("limit-{}", traffic.rpc.name().to_lowercase()), policy);
     let present = present_rule(traffic, policy)?;
     let level = policy.level(present.level).name.as_str();
-    let rate = (traffic.requests_per_second / 2.0).ceil().max(1.0);
-    // Only the first enforced rule applies, so the draft must repeat the limits of the rule that it replaces.
-    let others = yaml_fields(&Limits { requests: None, burst: None, ..present.limits });
-    let limits = [vec![format!("requests: {rate:.0}/s")], others].concat().join(", ");
-    let total = match yaml_fields(&present.total).join(", ") {
-        fields if fields.is_empty() => fields,
-        fields => format!("      total: {{{fields}}}\n"),
-    };
     let rule = format!(
         "    - name: {name}\n      matchingPrecedence: {}\n      mode: Shadow\n      \
-         match: {{subjects: [{}], rpcs: [{}]{keys}}}\n      priorityLevel: {level}\n      \
-         limits: {{{limits}}}\n{total}      onLimit: Queue\n",
+         match: {{subjects: [{}], rpcs: [{}]{keys}}}\n      priorityLevel: {level}\n{}",
         first_precedence(policy),
         quoted(&subject),
         traffic.rpc.name(),
+        limit_lines(traffic, present),
     );
     let whole = file_with(&rule, level, policy);
     match file::load(&whole) {
@@ -113,7 +106,8 @@ fn draft(traffic: &Traffic, policy: &Policy) -> Result<Value, String> {
     }
 }
 
-/// Returns a complete file with the rule. Any file replaces the built-in policy, so it repeats that one if it is active.
+/// Returns a complete file with the rule. Any file replaces the built-in policy, so it repeats that one if it is
+/// active.
 fn file_with(rule: &str, level: &str, active: &Policy) -> String {
     if active.rules == Policy::builtin().rules {
         let (_comment, builtin) = Policy::builtin_text().split_once('\n').unwrap_or_default();
@@ -128,10 +122,35 @@ fn file_with(rule: &str, level: &str, active: &Policy) -> String {
     )
 }
 
-/// Returns the limits that are set, each as `name: value`.
-fn yaml_fields(limits: &Limits) -> Vec<String> {
+/// Returns the draft's lines about limits: half of the rate, and the other limits of the present rule. Those would end
+/// otherwise, because only the first enforced rule applies.
+fn limit_lines(traffic: &Traffic, present: &Rule) -> String {
+    let rpc = traffic.rpc;
+    let applicable = |limits: &Limits| Limits {
+        watches: limits.watches.filter(|_| rpc == Rpc::Watch),
+        txn_objects: limits.txn_objects.filter(|_| rpc == Rpc::Txn),
+        streams: limits.streams.filter(|_| rpc.work() == Work::Stream && traffic.prefix.is_empty()),
+        ..*limits
+    };
+    let half = Rate::per_second(((traffic.requests_per_second / 2.0).ceil() as u64).max(1));
+    let rates = [Some(half), present.limits.requests, present.total.requests].into_iter().flatten();
+    let requests = rates.min_by_key(|rate| rate.amount().saturating_mul(3600 / rate.period().as_secs()));
+    let total = applicable(&present.total);
+    let on_limit = if present.on_limit == OnLimit::Paginate { "Paginate" } else { "Queue" };
+    let lines = [
+        Some(format!("limits: {}", yaml(&Limits { requests, burst: None, ..applicable(&present.limits) }))),
+        (!total.is_empty()).then(|| format!("total: {}", yaml(&total))),
+        (present.scope == Scope::Cluster).then(|| "scope: Cluster".to_owned()),
+        Some(format!("onLimit: {on_limit}")),
+    ];
+    lines.into_iter().flatten().map(|line| format!("      {line}\n")).collect()
+}
+
+/// Returns the limits as a YAML mapping on one line.
+fn yaml(limits: &Limits) -> String {
     let field = |(name, value): (&String, &Value)| format!("{name}: {}", value.to_string().trim_matches('"'));
-    json!(limits).as_object().into_iter().flatten().map(field).collect()
+    let fields: Vec<String> = json!(limits).as_object().into_iter().flatten().map(field).collect();
+    format!("{{{}}}", fields.join(", "))
 }
 
 /// Returns the pattern that matches one client.
@@ -277,7 +296,7 @@ mod tests {
             for prefix in [&b""[..], b"/a/", b"/\xff/"] {
                 match draft(&traffic("ip=2001:db8::", prefix, *rpc), &policy) {
                     Ok(drafted) => assert!(drafted["rule"].as_str().expect("a rule").contains("ip=2001:db8::/64")),
-                    Err(reason) => assert!(!reason.is_empty()),
+                    Err(reason) => assert!(!reason.is_empty() && !reason.contains("no effect"), "{reason}"),
                 }
             }
         }

@@ -50,7 +50,7 @@ async fn a_call_that_may_last_avoids_a_member_that_takes_no_new_connections() {
     let setup = Setup::new(2).await;
     setup.fakes[0].set_shut(true);
     for _ in 0..4 {
-        let answer = timeout(Duration::from_secs(1), call(&setup.gateway.api(), request(LOCK, "l"))).await;
+        let answer = timeout(Duration::from_secs(1), call(&setup.gateway.api(), request(LOCK, ""))).await;
         assert_eq!(answer.expect("the other member answers").status().0, 0);
     }
     assert_eq!(setup.fakes[1].received().len(), 4);

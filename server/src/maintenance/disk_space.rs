@@ -80,9 +80,10 @@ pub(super) fn room(space: Space) -> i64 {
 /// Returns a check that stops a copy of the db file before it takes the reserve, and so makes the cluster read-only. If
 /// the reserve is already in use, a copy is the way out, and is not stopped.
 pub(super) fn copy_guard(db: &Db) -> impl Fn() -> Option<&'static str> {
-    let has_room = move |bytes: i64| db.disk_space().map_or(true, |space| room(space) >= bytes);
-    let (had_room, step) = (has_room(0), COPY_STEP.min(db.size_in_use()).cast_signed());
-    move || (had_room && !has_room(step)).then_some("the disk has no room for a copy of the db file")
+    let has_room = move |bytes: u64| db.disk_space().map_or(true, |space| room(space) >= bytes.cast_signed());
+    // The copy may be much smaller than the pages in use, so it is also tried if those do not fit.
+    let (had_room, needed) = (has_room(0), if has_room(db.size_in_use()) { 0 } else { COPY_STEP });
+    move || (had_room && !has_room(needed)).then_some("the disk has no room for a copy of the db file")
 }
 
 impl Member {

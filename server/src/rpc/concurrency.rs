@@ -183,8 +183,8 @@ impl Drop for WaitingKey {
     }
 }
 
-/// Deletes a key that the caller has put. If the caller's token or permission has ended while it waited, the member does
-/// so in its own name.
+/// Deletes a key that the caller has put. If the caller's token or permission has ended while it waited, the member
+/// does so in its own name.
 async fn delete_or_warn(caller: &LocalClient, delete: &TxnRequest) {
     let denials = [Error::InvalidAuthToken, Error::AuthOldRevision, Error::UserEmpty, Error::PermissionDenied];
     let deleted = match caller.txn(delete).await {

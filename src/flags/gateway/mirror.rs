@@ -35,8 +35,8 @@ pub(super) fn validate(s: &GatewaySettings) -> Result<Option<MirrorFlags>, Probl
     Ok((s.mirror != "off").then_some(MirrorFlags { prefixes, max_bytes, dir, progress_interval, rechecks_watches }))
 }
 
-/// Returns the prefixes that lie within the namespace, or else the namespace itself. Other keys belong to other tenants,
-/// and no client can read them.
+/// Returns the prefixes that lie within the namespace, or else the namespace itself. Other keys belong to other
+/// tenants, and no client can read them.
 fn within_namespace(prefixes: &[String], namespace: &str) -> Vec<String> {
     let given = prefixes.iter().filter(|prefix| !prefix.is_empty());
     let covers_namespace = given.clone().any(|prefix| namespace.starts_with(prefix.as_str()));

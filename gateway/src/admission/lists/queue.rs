@@ -22,9 +22,9 @@ use tokio::time;
 
 use crate::admission::identity::TokenId;
 
-/// The keys of a list, its priority level, and its token if the user is not known. A list of another level may wait long
-/// for its seats. One with an unknown token may hang, because etcd waits for a simple token that names a future raft
-/// index.
+/// The keys of a list, its priority level, and its token if the user is not known. A list of another level may wait
+/// long for its seats. One with an unknown token may hang, because etcd waits for a simple token that names a future
+/// raft index.
 pub(super) type QueueKey = (KeyRange, LevelId, Option<TokenId>);
 
 /// Identifies equal calls. Two calls with the same message and the same credentials get the same response.
