@@ -210,7 +210,8 @@ def main() -> None:
 
     until = time.monotonic() + SECONDS
     writers = [Writer(path, make, until) for path, make in KINDS for _ in range(2)]
-    backups = [Backup(until) for _ in range(8)]
+    # A few would only wait for their turn. With this many, some wait too long and are refused.
+    backups = [Backup(until) for _ in range(48)]
     for thread in (*writers, *backups):
         thread.join(SECONDS + LIMIT)
         must(not thread.is_alive(), "every call is answered", thread)
