@@ -3,6 +3,7 @@
 mod announce;
 mod discover;
 mod forward;
+mod free_memory;
 mod ports;
 mod quotas;
 mod settings;
@@ -207,6 +208,7 @@ pub async fn gateway(config: GatewayConfig) -> anyhow::Result<RoleExit> {
     let gateway = Gateway::new(&gateway_config, upstream, metrics);
     let running = gateway.clone();
     tokio::spawn(async move { running.run(file).await });
+    tokio::spawn(free_memory::release_regularly());
     let probes = Arc::new(GatewayProbes::new(&gateway, registry.clone()).expect("the upstream is a pool"));
     let page_tls = upstream_tls.clone().map(|tls| ClientOptions { speaks: vec!["http/1.1"], ..tls });
     let read_version = move |endpoint: Address| identify::version(endpoint.to_string(), page_tls.clone());

@@ -115,6 +115,7 @@ impl Gateway {
         if let Some(registrar) = &self.registrar {
             registrar.end().await;
         }
+        self.admission.0.reporter.tap.stopped.cancel();
         self.draining.drain(grace).await
     }
 }

@@ -130,16 +130,32 @@ fn hash(
     keep: TombstoneRule,
     shared: &SharedKeyspace,
 ) -> Result<RevisionHash, ValueError> {
-    let scope = HashScope { published, compacted, revision, keep };
+    let scope = HashScope { published, compacted, revision };
     let mut count = 0;
-    let is_any_kept = scope.visit(&mut |_, _, _| count += 1);
+    let kept = scope.visit(&mut |_, _, _| count += 1);
     let capacity = (count / 4).max(SORTED_MIN);
-    let (mut crc, mut from) = (crc32c::crc32c(b"key"), Some(Revision::default()));
-    while let Some(start) = from {
-        let (entries, next) = scope.sorted(start, capacity, !is_any_kept);
-        (crc, from) = (append(crc, entries, shared)?, next);
-    }
-    Ok(RevisionHash { hash: crc, compact_revision: compacted, revision })
+    let checksum = |with_doomed| {
+        let (mut crc, mut from) = (crc32c::crc32c(b"key"), Some(Revision::default()));
+        while let Some(start) = from {
+            let (entries, next) = scope.sorted(start, capacity, with_doomed);
+            (crc, from) = (append(crc, entries, shared)?, next);
+        }
+        Ok::<_, ValueError>(crc)
+    };
+    let with_doomed = kept == KeptEntries::None || kept == KeptEntries::Tombstones && keep == TombstoneRule::LiveOnly;
+    let hash = checksum(with_doomed)?;
+    let other = (kept == KeptEntries::Tombstones).then(|| checksum(!with_doomed)).transpose()?;
+    Ok(RevisionHash { hash, compact_revision: compacted, revision, alternative: other.filter(|other| *other != hash) })
+}
+
+/// The entries that a compaction at the hashed revision would keep.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum KeptEntries {
+    None,
+    /// Only tombstones at that revision.
+    Tombstones,
+    /// At least one live version or placeholder.
+    Live,
 }
 
 /// An entry of bucket `key`. A placeholder has no version.
@@ -150,18 +166,21 @@ struct HashScope<'p> {
     published: &'p PublishedState,
     compacted: i64,
     revision: i64,
-    keep: TombstoneRule,
 }
 
 impl HashScope<'_> {
     /// Visits the entries in any order. The flag marks *doomed* ones: those at or below the compacted revision that
-    /// another compaction would remove. Returns true if that compaction would keep anything.
-    fn visit(&self, visit: &mut dyn FnMut(Revision, Option<&Version>, bool)) -> bool {
-        let HashScope { published, compacted, revision, keep } = *self;
-        let mut is_any_kept = false;
+    /// another compaction would remove. Returns what that compaction would keep.
+    fn visit(&self, visit: &mut dyn FnMut(Revision, Option<&Version>, bool)) -> KeptEntries {
+        let HashScope { published, compacted, revision } = *self;
+        let mut all_kept = KeptEntries::None;
         published.tree.for_each(&mut |chain| {
-            let kept = kept(chain, revision, keep);
-            is_any_kept |= kept.is_some();
+            let kept = kept(chain, revision);
+            if let Some(version) = kept {
+                all_kept =
+                    all_kept.max(if version.is_tombstone() { KeptEntries::Tombstones } else { KeptEntries::Live });
+            }
+            let kept = kept.map(Version::revision);
             let stayed = chain.live_at(compacted).map(Version::revision);
             for version in chain.versions().take_while(|version| version.mod_revision() <= revision) {
                 let at = version.revision();
@@ -176,7 +195,7 @@ impl HashScope<'_> {
         for at in placeholders.filter(|at| at.main > compacted || Some(*at) == stayed) {
             visit(*at, None, at.main <= compacted && Some(at) != last);
         }
-        is_any_kept || last.is_some()
+        if last.is_some() { KeptEntries::Live } else { all_kept }
     }
 
     /// The first entries from a revision on, ascending and fewer than `capacity`, and the revision after them.
@@ -235,11 +254,8 @@ fn append(mut crc: u32, mut entries: Vec<Entry>, shared: &SharedKeyspace) -> Res
 }
 
 /// The version of a key that a compaction at `revision` keeps, by the rules of etcd's hash.
-fn kept(chain: &Chain, revision: i64, keep: TombstoneRule) -> Option<Revision> {
+fn kept(chain: &Chain, revision: i64) -> Option<&Version> {
     // A key may be deleted and put again within one revision. Then etcd uses the tombstone.
     let deleted = chain.versions().find(|version| version.is_tombstone() && version.mod_revision() == revision);
-    match deleted.or_else(|| chain.live_at(revision)) {
-        Some(version) if version.is_tombstone() && keep == TombstoneRule::LiveOnly => None,
-        version => version.map(Version::revision),
-    }
+    deleted.or_else(|| chain.live_at(revision))
 }

@@ -30,6 +30,16 @@ pub struct RevisionHash {
     pub compact_revision: i64,
     /// The last revision that the hash covers.
     pub revision: i64,
+    /// Another checksum that a correct member may report. If the revision deletes the last key, the checksum depends on
+    /// whether the member has compacted at that revision, as in etcd.
+    pub alternative: Option<u32>,
+}
+
+impl RevisionHash {
+    /// Returns true if a member that reports `hash` for the same revision and compaction has the same data.
+    pub fn matches(&self, hash: u32) -> bool {
+        self.hash == hash || self.alternative == Some(hash)
+    }
 }
 
 /// The state that the writer shares with its readers.

@@ -7,6 +7,9 @@
 pub use crate::file::CATCH_ALL;
 use crate::{Limits, Policy, file};
 
+/// The name of the rule for requests that take or release a lock or a leadership.
+pub const ELECTIONS: &str = "forebay-elections";
+
 /// The policy that is used without a file.
 const TEXT: &str = include_str!("builtin.yaml");
 /// A policy for the etcd of a Kubernetes control plane.
@@ -44,6 +47,7 @@ mod tests {
         let policy = Policy::builtin();
         let limited = policy.rules.iter().filter(|rule| !rule.limits.is_empty() || !rule.total.is_empty());
         assert_eq!(limited.map(|rule| &rule.name[..]).collect::<Vec<_>>(), [""; 0]);
+        assert!(policy.rules.iter().any(|rule| rule.name == ELECTIONS && rule.matches.elections));
         assert!(policy.quotas.is_empty() && policy.namespaces.is_empty());
     }
 }

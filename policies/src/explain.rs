@@ -2,7 +2,13 @@
 
 use std::{fmt, time::Duration};
 
-use crate::{Cost, ExpectedObjects, Limits, Mode, OnLimit, Policy, Request, RequestClass, RuleId, units::Rate};
+use bytes::Bytes;
+use forebay_proto::KeyRange;
+
+use crate::{
+    Client, Cost, ExpectedObjects, Limits, Mode, Namespace, OnLimit, Policy, Request, RequestClass, RuleId, prefix,
+    units::Rate,
+};
 
 /// The treatment of one request by a policy.
 #[derive(Clone, Debug)]
@@ -20,6 +26,8 @@ pub struct Explanation<'p> {
     pub quotas: Vec<(usize, Vec<u8>)>,
     /// The name of the namespace that the client is restricted to.
     pub namespace: Option<&'p str>,
+    /// The request's first key.
+    key: Vec<u8>,
     basis: CostBasis,
 }
 
@@ -49,6 +57,20 @@ pub struct KnownSizes {
     pub measured: Option<ExpectedObjects>,
     /// True if the operator gave the size of the request itself.
     pub has_request_bytes: bool,
+}
+
+/// Returns keys as the gateway sees them: under the prefix of the client's namespace. Keys that have this prefix stay
+/// as they are, because operators copy them from the gateway's reports.
+pub fn in_namespace(policy: &Policy, client: &Client, keys: Vec<KeyRange>) -> Vec<KeyRange> {
+    let Some(Namespace { prefix, .. }) = policy.namespace(client) else { return keys };
+    let prefixed = |key: &[u8]| Bytes::from([prefix, key].concat());
+    let confine = |range| match range {
+        range if prefix::holds(prefix, &range) => range,
+        KeyRange::Key(key) => KeyRange::Key(prefixed(&key)),
+        KeyRange::Range(key, end) => KeyRange::Range(prefixed(&key), prefixed(&end)),
+        KeyRange::From(key) => prefix::within(prefix, &KeyRange::From(prefixed(&key))),
+    };
+    keys.into_iter().map(confine).collect()
 }
 
 /// Does the same as [`explain`] for the predicted cost, and says which sizes were given, measured or only assumed.
@@ -100,6 +122,7 @@ pub fn explain<'p>(policy: &'p Policy, request: &Request<'_>, cost: Cost) -> Exp
         compared,
         never,
         quotas,
+        key: request.key().to_vec(),
         basis: CostBasis::Given,
         namespace: policy.namespace(request.client).map(|namespace| namespace.name.as_str()),
     }
@@ -207,9 +230,15 @@ impl fmt::Display for Explanation<'_> {
             let quota = &policy.quotas[*quota];
             let mode = if quota.mode == Mode::Shadow { " (counts only)" } else { "" };
             writeln!(f, "quota     {}{mode}: the budget of {}", quota.name, budget.escape_ascii())?;
+            if let Some(bytes) = quota.hard.object_bytes {
+                writeln!(f, "          no object may take more than {bytes} bytes")?;
+            }
         }
         if let Some(namespace) = self.namespace {
             writeln!(f, "namespace {namespace}")?;
+            if !self.key.is_empty() {
+                writeln!(f, "          rules and quotas see the key {}", self.key.escape_ascii())?;
+            }
         }
         if let Some(shadow) = self.class.shadow {
             writeln!(f, "shadow    {} would act instead if it were enforced", policy.rule(shadow).name)?;
@@ -230,7 +259,7 @@ impl fmt::Display for Explanation<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Client, ExpectedObjects, Rpc, file, prefix};
+    use crate::{Rpc, file};
 
     #[test]
     fn an_explanation_has_rule_level_cost_and_reasons() {
@@ -254,6 +283,20 @@ mod tests {
             assert!(text.lines().any(|found| found == line), "{line:?} is not in\n{text}");
         }
         assert!(text.contains("load 50MiB/s, burst 104857600 (one such request every 6.7"), "{text}");
+    }
+
+    #[test]
+    fn keys_get_the_prefix_of_the_namespace_once() {
+        let (policy, client) = (Policy::builtin().with_namespace("/a/"), Client::default());
+        let key = |key: &'static str| KeyRange::Key(key.into());
+        let given = vec![key("x"), key("/a/x"), prefix::range(b"x/"), prefix::range(b""), KeyRange::From("x".into())];
+        assert_eq!(in_namespace(&Policy::builtin(), &client, given.clone()), given);
+        let keys = in_namespace(&policy, &client, given);
+        let rest = KeyRange::Range("/a/x".into(), "/a0".into());
+        assert_eq!(keys, [key("/a/x"), key("/a/x"), prefix::range(b"/a/x/"), prefix::range(b"/a/"), rest]);
+        let request = Request { keys: &keys[..1], ..Request::new(&client, Rpc::Put) };
+        let text = explain(&policy, &request, Cost::predict(&request, None)).to_string();
+        assert!(text.contains("rules and quotas see the key /a/x\n"), "{text}");
     }
 
     #[test]

@@ -104,6 +104,11 @@ impl Rate {
         Rate { amount: self.amount, period: Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX)) }
     }
 
+    /// The amount for each hour, by which rates can be compared exactly.
+    pub fn amount_per_hour(self) -> u64 {
+        self.amount.saturating_mul(3600 / self.period.as_secs())
+    }
+
     /// The amount for each second, at least 1.
     pub fn amount_per_second(self) -> u64 {
         (u128::from(self.amount) * 1_000_000_000 / self.period.as_nanos()).max(1) as u64

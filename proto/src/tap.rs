@@ -2,6 +2,8 @@
 
 use std::io::{self, BufRead, Read as _};
 
+use serde::de::IgnoredAny;
+
 use crate::etcdserverpb::PutRequest;
 
 /// The longest line that is read. Events of a tap are much shorter.
@@ -21,14 +23,36 @@ pub fn value_length(put: &PutRequest) -> usize {
 }
 
 /// Reads the next line into `text`. Returns `false` at the end. A line that is too long is cut, so it is not valid JSON.
+///
+/// A full disk or a killed tap leaves an incomplete last line. It is returned as one missed request.
 pub fn read_line(lines: &mut impl BufRead, text: &mut String) -> io::Result<bool> {
+    let mut bytes = Vec::new();
+    let len = lines.take(LINE_MAX).read_until(b'\n', &mut bytes)?;
+    let line = bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&bytes);
+    let is_last = !line.ends_with(b"\n") && (len as u64) < LINE_MAX;
+    let is_incomplete = is_last
+        && line.starts_with(b"{")
+        && serde_json::from_slice::<IgnoredAny>(line).is_err_and(|error| error.is_eof());
     text.clear();
-    Ok(lines.take(LINE_MAX).read_line(text)? > 0)
+    text.push_str(&String::from_utf8_lossy(if is_incomplete { br#"{"missed":1}"# } else { line }));
+    Ok(len > 0)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_byte_order_mark_and_an_incomplete_last_line_do_no_harm() {
+        let event = r#"{"client":"CN=é","refused":null,"tookMicros":15}"#;
+        for len in 1..=event.len() {
+            let file = [format!("\u{feff}{event}\n").as_bytes(), &event.as_bytes()[..len]].concat();
+            let (mut rest, mut text) = (&file[..], String::new());
+            let mut next = || read_line(&mut rest, &mut text).unwrap().then(|| text.trim_end().to_owned());
+            let last = if len < event.len() { r#"{"missed":1}"# } else { event };
+            assert_eq!([next(), next(), next()], [Some(event.to_owned()), Some(last.to_owned()), None]);
+        }
+    }
 
     #[test]
     fn the_length_of_a_hidden_value_is_known() {

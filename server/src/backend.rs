@@ -268,9 +268,12 @@ impl Backend {
     /// Defragments the file to free disk space.
     ///
     /// Only the caller waits. Apply waits too if more changes are added meanwhile than the limits allow. `obstacle` is
-    /// called regularly; if it returns a reason, the copy is given up and the file stays as it is.
+    /// called first, and then regularly; if it returns a reason, the copy is given up and the file stays as it is.
     pub fn defragment(&self, obstacle: &dyn Fn() -> Option<&'static str>) -> Result<(), Status> {
         self.flush()?;
+        if let Some(reason) = obstacle() {
+            return Err(given_up(reason));
+        }
         let reason = Cell::new(None);
         let is_wanted = || {
             reason.set(self.shared.is_stopping.load(Ordering::Relaxed).then_some("the member stops").or_else(obstacle));
@@ -352,7 +355,7 @@ impl Backend {
 }
 
 /// The error of a defragmentation that was given up.
-pub(crate) fn given_up(reason: &str) -> Status {
+fn given_up(reason: &str) -> Status {
     Status::unknown(format!("forebay: defragmentation was given up, because {reason}"))
 }
 

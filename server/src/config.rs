@@ -202,13 +202,17 @@ impl Config {
 
     /// The directory of the WAL.
     pub fn wal_path(&self) -> PathBuf {
-        self.wal_dir.clone().unwrap_or_else(|| self.data_dir.join("member").join("wal"))
+        self.wal_dir.clone().unwrap_or_else(|| self.default_wal_path())
+    }
+
+    /// The directory of the WAL without `--wal-dir`.
+    pub(crate) fn default_wal_path(&self) -> PathBuf {
+        self.data_dir.join("member").join("wal")
     }
 
     /// Returns true if the member has a WAL, so that it already knows its cluster.
     pub fn has_wal(&self) -> bool {
-        let mut files = self.wal_path().read_dir().into_iter().flatten().flatten();
-        files.any(|file| file.path().extension().is_some_and(|extension| extension == "wal"))
+        forebay_storage::wal::written_at(&self.wal_path()).is_some()
     }
 
     /// The directory of the db file and the raft snapshots.

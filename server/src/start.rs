@@ -150,8 +150,8 @@ pub async fn start_on(
     if config.initial_corrupt_check {
         let (own, _) = state.keyspace.reader().hash(0).map_err(|error| StartError::Failed(error.to_string()))?;
         let limit = config.request_timeout();
-        let checked = corruption::check_at_start(own, &client, &identity, &state.membership.members, limit).await;
-        checked.map_err(StartError::Failed)?;
+        let checking = corruption::check_at_start(own, &client, &identity, &state.membership.members, limit);
+        bootstrap::closing_connections(&peer_ports.ports, checking).await.map_err(StartError::Failed)?;
     }
 
     let (failed, _) = watch::channel(None);
@@ -319,8 +319,8 @@ fn open_files(config: &Config, memory: &MemoryLimit, disk: Arc<dyn Disk>) -> Res
         return Err(StartError::MemberDir(config.data_dir.clone()));
     }
     let dir = LockedDataDir::lock(disk.clone(), &config.snap_path().join("db"), &config.wal_path())?;
-    let unused = config.data_dir.join("member").join("wal");
-    if config.wal_dir.as_deref().and_then(log_written_at).is_some_and(|own| log_written_at(&unused) > Some(own)) {
+    let unused = config.default_wal_path();
+    if config.wal_dir.as_deref().and_then(wal::written_at).is_some_and(|own| wal::written_at(&unused) > Some(own)) {
         return Err(StartError::NewerLog { log: config.wal_path(), unused });
     }
     make_directory(&config.data_dir)?;
@@ -338,12 +338,6 @@ fn open_files(config: &Config, memory: &MemoryLimit, disk: Arc<dyn Disk>) -> Res
         Ok::<_, StartError>((db, state, log))
     })?;
     Ok((dir, db, state, log))
-}
-
-/// Returns when the log in a directory was last written; `None` if there is no log.
-fn log_written_at(dir: &Path) -> Option<SystemTime> {
-    let segments = dir.read_dir().ok()?.flatten().filter(|entry| entry.path().extension() == Some("wal".as_ref()));
-    segments.filter_map(|segment| segment.metadata().ok()?.modified().ok()).max()
 }
 
 /// Returns true if the member would continue a db file with the log of another cluster.

@@ -4,6 +4,7 @@ use std::{
     borrow::Cow,
     fmt,
     io::{self, Write as _},
+    ops::ControlFlow,
     process::ExitCode,
 };
 
@@ -111,12 +112,22 @@ pub(super) fn count(value: f64) -> String {
     if value < 100.0 && value.fract() != 0.0 { format!("{value:.1}") } else { format!("{value:.0}") }
 }
 
-/// Writes to stdout. Returns a failure if the reader has closed the pipe, which ends the command.
+/// Writes the whole output of a command to stdout.
 pub(super) fn print(text: &str) -> ExitCode {
+    if print_part(text).is_continue() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
+
+/// Writes a part of an endless output. The command succeeds when the reader closes the pipe, and fails on other errors.
+pub(super) fn print_part(text: &str) -> ControlFlow<ExitCode> {
     let mut out = io::stdout().lock();
     match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(_) => ExitCode::FAILURE,
+        Ok(()) => ControlFlow::Continue(()),
+        Err(error) if error.kind() == io::ErrorKind::BrokenPipe => ControlFlow::Break(ExitCode::SUCCESS),
+        Err(error) => {
+            // The log may be on the same full disk.
+            let _ = writeln!(io::stderr(), "cannot write the output: {error}");
+            ControlFlow::Break(ExitCode::FAILURE)
+        }
     }
 }
 

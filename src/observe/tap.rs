@@ -1,13 +1,13 @@
 //! `forebay tap`: prints the requests of a gateway as they complete.
 
-use std::{io::BufRead as _, process::ExitCode};
+use std::{io::BufRead as _, ops::ControlFlow::Break, process::ExitCode};
 
 use serde_json::Value;
 
 use super::{
     arguments::{Arguments, OutputFormat},
     request::{self, parse_json},
-    table::{Table, bytes, plain, print},
+    table::{Table, bytes, plain, print_part},
 };
 use crate::flags::Problem;
 
@@ -15,8 +15,10 @@ use crate::flags::Problem;
 pub fn tap(args: &[String]) -> Result<ExitCode, Problem> {
     let arguments = Arguments::read(args)?;
     let events = request::stream(&arguments.endpoint, "tap")?;
-    if arguments.output == OutputFormat::Csv && print(&Table::new(&CSV_HEAD).csv()) != ExitCode::SUCCESS {
-        return Ok(ExitCode::SUCCESS);
+    if arguments.output == OutputFormat::Csv
+        && let Break(code) = print_part(&Table::new(&CSV_HEAD).csv())
+    {
+        return Ok(code);
     }
     for line in events.lines() {
         let line = line.map_err(|error| Problem::new(format!("lost the connection to the gateway: {error}")))?;
@@ -33,8 +35,8 @@ pub fn tap(args: &[String]) -> Result<ExitCode, Problem> {
             }
             OutputFormat::Csv => csv_row(&event),
         };
-        if print(&line) != ExitCode::SUCCESS {
-            return Ok(ExitCode::SUCCESS);
+        if let Break(code) = print_part(&line) {
+            return Ok(code);
         }
     }
     eprintln!("tap: the gateway has closed the connection");

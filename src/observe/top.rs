@@ -2,6 +2,7 @@
 
 use std::{
     io::{self, IsTerminal as _},
+    ops::ControlFlow::Break,
     process::ExitCode,
     thread,
     time::Duration,
@@ -13,7 +14,7 @@ use serde_json::Value;
 use super::{
     arguments::{Arguments, GroupBy, OutputFormat, SortColumn},
     request::{self, parse_json},
-    table::{Table, bytes, count, print},
+    table::{Table, bytes, count, print, print_part},
 };
 use crate::flags::Problem;
 
@@ -90,8 +91,8 @@ pub fn top(args: &[String]) -> Result<ExitCode, Problem> {
         if !live {
             return Ok(print(&page));
         }
-        if print(&redraw(&page, screen_rows())) != ExitCode::SUCCESS {
-            return Ok(ExitCode::SUCCESS);
+        if let Break(code) = print_part(&redraw(&page, screen_rows())) {
+            return Ok(code);
         }
         thread::sleep(REDRAW);
     }

@@ -101,7 +101,7 @@ pub fn explain(path: &str, args: &[String]) -> Report {
         Ok(read) => read,
         Err(problems) => return Report::failed(1, problems),
     };
-    let keys = keys(&settings);
+    let keys = explain::in_namespace(&loaded.policy, &client, keys(&settings));
     let request = settings.request(&client, rpc, &keys);
     let [objects, object_bytes] = [settings.objects, settings.object_bytes].map(|given| (given > 0).then_some(given));
     let has_request_bytes = set.iter().any(|&index| flags[index].name == "bytes");

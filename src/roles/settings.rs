@@ -83,10 +83,12 @@ pub(super) fn mirror(config: &GatewayConfig) -> Option<MirrorConfig> {
     let defaults = MirrorConfig::default();
     // This size decides where watch responses are split. A proxy's limit says nothing about what clients can receive.
     let upstream_max = if config.serves_as_proxy { defaults.max_request_bytes } else { usize::MAX };
+    let available = forebay_server::memory_limit(None);
     Some(MirrorConfig {
         prefixes: flags.prefixes.iter().map(|prefix| prefix.clone().into()).collect(),
         is_confined: config.namespace.is_some(),
-        max_bytes: within_machine(flags.max_bytes, forebay_server::memory_limit(None)),
+        max_bytes: within_machine(flags.max_bytes, available),
+        process_bytes_max: if available == 0 { u64::MAX } else { available },
         dir: flags.dir.clone(),
         progress_interval: flags.progress_interval,
         rechecks_watches: flags.rechecks_watches,

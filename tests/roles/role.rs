@@ -106,6 +106,11 @@ impl Role {
         cpu_of(self.child.id()).unwrap()
     }
 
+    /// Returns the resident memory of the process in bytes.
+    pub fn resident(&self) -> usize {
+        self.stat()[21].parse::<usize>().unwrap() * rustix::param::page_size()
+    }
+
     /// Lowers the limit of open files, as `ulimit -n` does.
     pub fn limit_open_files(&self, files: u64) {
         let limit = Rlimit { current: Some(files), maximum: Some(files) };

@@ -18,6 +18,8 @@ pub struct MirrorConfig {
     /// Approximate memory limit for the mirror, including its history. If it is too small, the upstream must answer
     /// everything.
     pub max_bytes: u64,
+    /// The memory that the whole process may use. A watcher is cancelled if its message would exceed this.
+    pub process_bytes_max: u64,
     /// The directory for the mirror's file. With a file, only the keys must fit into memory.
     pub dir: Option<PathBuf>,
     /// Upstream user that lists and watches the keys. It must be allowed to read the mirrored keys. Without a
@@ -52,6 +54,7 @@ impl Default for MirrorConfig {
             prefixes: Vec::new(),
             is_confined: false,
             max_bytes: MAX_BYTES,
+            process_bytes_max: u64::MAX,
             dir: None,
             user: None,
             has_common_name: false,

@@ -86,6 +86,18 @@ const ORPHANED_MAX: Duration = Duration::from_secs(5);
 /// How long streams may take to tell their clients that the watchers are compacted.
 const PURGE_GRACE: Duration = Duration::from_millis(500);
 
+/// Which keys are mirrored, and why.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum MirrorScope {
+    All,
+    /// The configured prefixes, because all keys did not fit.
+    Reduced,
+    /// The configured prefixes, because they are a namespace.
+    Confined,
+    /// All keys in spite of a namespace, because the upstream is too old for a mirror of prefixes.
+    Widened,
+}
+
 /// The task that keeps a mirror filled.
 pub(super) struct MirrorFeed {
     state: Arc<MirrorState>,
@@ -103,10 +115,7 @@ pub(super) struct MirrorFeed {
     file_failures: u32,
     /// Kept as long as the mirror's revisions only grow.
     reached: Arc<RevisionWaiters>,
-    /// True if all keys did not fit, so that only the configured prefixes are mirrored.
-    is_reduced: bool,
-    /// True if a confined mirror has all keys, because the upstream is too old for a mirror of prefixes.
-    is_widened: bool,
+    scope: MirrorScope,
     /// True if the upstream's history does not continue that of the mirror, and so not what watchers have seen.
     is_contradicted: bool,
     /// How long the mirror may lag before it is listed again.
@@ -118,6 +127,7 @@ pub(super) struct MirrorFeed {
 impl MirrorFeed {
     pub(super) fn new(state: Arc<MirrorState>, config: MirrorConfig) -> MirrorFeed {
         let gateway_user = GatewayUser::new(config.user.clone());
+        let scope = if config.is_confined { MirrorScope::Confined } else { MirrorScope::All };
         MirrorFeed {
             state,
             config,
@@ -129,8 +139,7 @@ impl MirrorFeed {
             is_resumed: false,
             file_failures: 0,
             reached: Arc::default(),
-            is_reduced: false,
-            is_widened: false,
+            scope,
             is_contradicted: false,
             behind_max: BEHIND,
             orphaned_at: Instant::now(),
@@ -173,10 +182,8 @@ impl MirrorFeed {
                 FeedError::Audit | FeedError::Desync(Desync::Unknown { .. } | Desync::Discontinuous { .. }) => {
                     self.is_contradicted = true;
                 }
-                FeedError::TooLarge
-                    if !self.is_reduced && !self.config.is_confined && !self.config.prefixes.is_empty() =>
-                {
-                    self.is_reduced = true;
+                FeedError::TooLarge if self.scope == MirrorScope::All && !self.config.prefixes.is_empty() => {
+                    self.scope = MirrorScope::Reduced;
                     self.drop_mirror().await;
                     continue;
                 }
@@ -298,7 +305,12 @@ impl MirrorFeed {
             return Ok(());
         };
         // With more memory or other prefixes, all keys are tried again.
-        self.is_reduced = self.config.max_bytes <= checkpoint.max_bytes && checkpoint.is_of(&self.config.ranges());
+        let was_reduced = self.config.max_bytes <= checkpoint.max_bytes && checkpoint.is_of(&self.config.ranges());
+        self.scope = match self.scope {
+            MirrorScope::All if was_reduced => MirrorScope::Reduced,
+            MirrorScope::Confined if checkpoint.is_of(&Ranges::all()) => MirrorScope::Widened,
+            scope => scope,
+        };
         if checkpoint.is_of(&self.ranges()) {
             self.mirror =
                 Some(Mirror::resume(keyspace, self.ranges(), self.config.window(), self.config.max_request_bytes));
@@ -308,8 +320,10 @@ impl MirrorFeed {
     }
 
     fn ranges(&self) -> Ranges {
-        let has_prefixes = if self.config.is_confined { !self.is_widened } else { self.is_reduced };
-        if has_prefixes { self.config.ranges() } else { Ranges::all() }
+        match self.scope {
+            MirrorScope::All | MirrorScope::Widened => Ranges::all(),
+            MirrorScope::Reduced | MirrorScope::Confined => self.config.ranges(),
+        }
     }
 
     /// Returns true if the mirror is one from the file, and can continue. If it cannot, it is dropped.
@@ -386,19 +400,16 @@ impl MirrorFeed {
 
     /// Returns the ranges for a new session. They depend on the upstream's version, which an upgrade changes.
     async fn choose_ranges(&mut self) -> Result<Ranges, FeedError> {
-        if !self.is_reduced && !self.config.is_confined {
+        if self.scope == MirrorScope::All {
             return Ok(Ranges::all());
         }
-        let is_too_old = !can_mirror_prefixes(&self.state, self.gateway_user.identity()).await?;
-        if is_too_old && !self.config.is_confined {
-            return Err(FeedError::TooOld);
-        }
-        if std::mem::replace(&mut self.is_widened, is_too_old) != is_too_old {
-            if is_too_old {
-                tracing::warn!(reason = %FeedError::TooOld, "mirroring all keys, also those outside the namespace");
-            }
-            self.drop_mirror().await;
-        }
+        self.scope = match (self.scope, can_mirror_prefixes(&self.state, self.gateway_user.identity()).await?) {
+            (MirrorScope::Reduced, false) => return Err(FeedError::TooOld),
+            (MirrorScope::Confined, false) => MirrorScope::Widened,
+            (MirrorScope::Widened, true) => MirrorScope::Confined,
+            _ => return Ok(self.ranges()),
+        };
+        self.drop_mirror().await;
         Ok(self.ranges())
     }
 
@@ -416,8 +427,14 @@ impl MirrorFeed {
         }
         let mirror = self.mirror.as_ref().expect("the mirror was just filled");
         tracing::info!(revision = present, bytes = mirror.bytes(), "the mirror is filled");
-        if self.is_reduced && !self.config.is_confined {
-            tracing::warn!("only the keys under --mirror-prefix are mirrored, because all keys did not fit");
+        match self.scope {
+            MirrorScope::Reduced => {
+                tracing::warn!("only the keys under --mirror-prefix are mirrored, because all keys did not fit");
+            }
+            MirrorScope::Widened => {
+                tracing::warn!(reason = %FeedError::TooOld, "mirroring all keys, also those outside the namespace");
+            }
+            MirrorScope::All | MirrorScope::Confined => {}
         }
         if std::mem::take(&mut self.is_contradicted) {
             // The reached revisions belong to the old history.

@@ -16,8 +16,12 @@ use std::{
 use forebay_edge::{
     Request, Response,
     listener::{MemoryPermit, RequestMemory},
+    process_memory::resident,
 };
-use forebay_keyspace::watch::{FeedItem, FeedRequest, HeaderBase};
+use forebay_keyspace::{
+    cold::ValueError,
+    watch::{FeedItem, FeedRequest, HeaderBase},
+};
 use forebay_proto::{Error, KeyRange, etcdserverpb::WatchCreateRequest};
 use forebay_services::watch::{CreateDecision, WatchService, WatchSource};
 use futures::{FutureExt as _, future::BoxFuture, stream::BoxStream};
@@ -35,6 +39,8 @@ use crate::{own_calls::identity::CallerIdentity, response::watch_scanner::cancel
 
 /// How long a progress request waits for a mirror that lags. After that, it gets no response.
 const LAG_MAX: Duration = Duration::from_secs(1);
+/// A message that needs more memory than this is written only if the process has room for it.
+const UNCHECKED_BYTES_MAX: usize = 16 << 20;
 /// Pause before the upstream is asked again whether a watcher may be created.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
@@ -58,7 +64,8 @@ pub(super) fn serve(mirror: &ActiveMirror, serving: Arc<ServingMirror>, request:
     };
     let memory = RequestMemory::of(request.extensions());
     let (state, authorization) = (Arc::clone(&mirror.state), Arc::new(authorization));
-    let source = MirroredWatch { state, serving, authorization, memory, awaited: OnceLock::new() };
+    let process_bytes_max = mirror.process_bytes_max;
+    let source = MirroredWatch { state, serving, authorization, memory, process_bytes_max, awaited: OnceLock::new() };
     watches.serve(request, Arc::new(source), ended.boxed())
 }
 
@@ -68,6 +75,7 @@ struct MirroredWatch {
     serving: Arc<ServingMirror>,
     authorization: Arc<StreamAuthorization>,
     memory: RequestMemory,
+    process_bytes_max: u64,
     /// The revision that the stream's private watches should report soon. Few streams have any.
     awaited: OnceLock<watch::Sender<i64>>,
 }
@@ -101,6 +109,15 @@ impl WatchSource for MirroredWatch {
             admission
         };
         Some(admitted.boxed())
+    }
+
+    fn check_memory(&self, needed: usize) -> Result<(), ValueError> {
+        if needed <= UNCHECKED_BYTES_MAX {
+            return Ok(());
+        }
+        let left = self.process_bytes_max.saturating_sub(resident().unwrap_or(0));
+        let limit = usize::try_from(left).unwrap_or(usize::MAX).max(UNCHECKED_BYTES_MAX);
+        if needed <= limit { Ok(()) } else { Err(ValueError::NoMemory { needed, limit }) }
     }
 
     fn created(&self, id: Option<i64>) {

@@ -28,7 +28,7 @@ use forebay_policies::{
     Mode,
     file::{self, FILE_BYTES_MAX, LoadedPolicy, Problem},
 };
-use futures::stream;
+use futures::{StreamExt as _, stream};
 use governor::{DefaultDirectRateLimiter, Quota, RateLimiter};
 use http::{
     Method, StatusCode, Uri,
@@ -198,7 +198,8 @@ async fn policy_trial(State(admission): State<Admission>, PostedPolicy(loaded): 
 /// Sends every request from now on, one per line, for as long as the client reads. A client that reads too slowly
 /// misses some, and gets their number.
 async fn tap(State(admission): State<Admission>) -> Response {
-    let lines = stream::unfold(admission.0.reporter.tap.open(), |mut taps| async move {
+    let subscribers = &admission.0.reporter.tap;
+    let lines = stream::unfold(subscribers.open(), |mut taps| async move {
         let line = match taps.recv().await {
             Ok(event) => event.to_string(),
             Err(RecvError::Lagged(missed)) => json!({"missed": missed}).to_string(),
@@ -206,6 +207,7 @@ async fn tap(State(admission): State<Admission>) -> Response {
         };
         Some((Ok::<_, Infallible>(line + "\n"), taps))
     });
+    let lines = lines.take_until(subscribers.stopped.clone().cancelled_owned());
     (Extension(StreamingResponse), [(CONTENT_TYPE, "application/x-ndjson")], Body::from_stream(lines)).into_response()
 }
 

@@ -134,7 +134,7 @@ fn limit_lines(traffic: &Traffic, present: &Rule) -> String {
     };
     let half = Rate::per_second(((traffic.requests_per_second / 2.0).ceil() as u64).max(1));
     let rates = [Some(half), present.limits.requests, present.total.requests].into_iter().flatten();
-    let requests = rates.min_by_key(|rate| rate.amount().saturating_mul(3600 / rate.period().as_secs()));
+    let requests = rates.min_by_key(|rate| rate.amount_per_hour());
     let total = applicable(&present.total);
     let on_limit = if present.on_limit == OnLimit::Paginate { "Paginate" } else { "Queue" };
     let lines = [

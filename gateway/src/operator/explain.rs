@@ -4,7 +4,7 @@
 
 use forebay_policies::{
     Client, Request, Rpc,
-    explain::{KnownSizes, explain_with_sizes},
+    explain::{KnownSizes, explain_with_sizes, in_namespace},
     prefix,
 };
 use forebay_proto::KeyRange;
@@ -28,12 +28,14 @@ impl AdmissionState {
             (_, true) => vec![prefix::range(summary.key.as_bytes())],
             (false, false) => vec![KeyRange::new(summary.key.clone().into(), Default::default())],
         };
+        let policy = &self.active_policy.load().policy;
+        let keys = in_namespace(policy, &summary.client, keys);
         let writes = u32::from(rpc.work() == forebay_policies::Work::Write);
         let watchers = if writes > 0 { self.watch_counts.lock().receivers(keys.iter()) } else { 0 };
         let request =
             Request { keys: &keys, bytes: REQUEST_BYTES, writes, watchers, ..Request::new(&summary.client, rpc) };
         let known = KnownSizes { measured: self.expected(&request, None), ..summary.sizes };
-        Ok(explain_with_sizes(&self.active_policy.load().policy, &request, known).to_string())
+        Ok(explain_with_sizes(policy, &request, known).to_string())
     }
 }
 

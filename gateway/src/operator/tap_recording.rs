@@ -11,7 +11,7 @@ use std::{
 
 use bytes::Bytes;
 use forebay_policies::{
-    ActualCost, Client, Recording, Rpc, Work,
+    ActualCost, Client, Recording, Rpc, Work, builtin,
     recording::{RecordedOutcome, RecordedRequest, RequestShape},
 };
 use forebay_proto::{
@@ -141,7 +141,9 @@ impl Line {
         if message.is_none() && rpc.names_keys() && rpc.work() != Work::Stream {
             return Ok(None);
         }
-        let summary = message.as_ref().and_then(|message| scan(rpc, message)).unwrap_or_default();
+        let mut summary = message.as_ref().and_then(|message| scan(rpc, message)).unwrap_or_default();
+        // Only the gateway knew the leases of locks, so only its rule tells the delete that releases one.
+        summary.releases |= self.rule == builtin::ELECTIONS;
         let RequestSummary { puts, range, .. } = &summary;
         let request = attributes(&client, rpc, Some(&summary));
         let (bytes, writes) = (request.bytes, u64::from(request.writes));
@@ -249,6 +251,15 @@ mod tests {
         assert_eq!(client.peer, Some("10.0.0.1".parse().expect("an address")));
         let actual = ActualCost { objects: 0, bytes: 9 };
         assert_eq!(put.outcome, RecordedOutcome::Answered { succeeded: true, actual, count: None });
+    }
+
+    #[test]
+    fn a_delete_releases_a_lock_if_the_gateway_said_so() {
+        for (rule, elects) in [(builtin::ELECTIONS, true), ("writes", false)] {
+            let line =
+                format!(r#"{{"atMicros":1,"rpc":"DeleteRange","rule":"{rule}","request":{{"key":"L2EvYg=="}}}}"#);
+            assert_eq!(read_recording(line.as_bytes()).expect("a recording").shapes[0].elects, elects);
+        }
     }
 
     #[test]

@@ -16,19 +16,24 @@ use forebay_policies::{Rpc, accounting::RequestSums};
 use forebay_proto::{
     decode_txn, each_part,
     etcdserverpb::{
-        Compare, DeleteRangeRequest, PutRequest, RangeRequest, compare::TargetUnion, request_op::Request as Op,
+        Compare, DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest, compare::TargetUnion,
+        request_op::Request as Op,
     },
     tap::hide_value,
 };
 use prost::Message as _;
 use serde_json::{Value, json};
 use tokio::sync::broadcast::{Receiver, Sender};
+use tokio_util::sync::CancellationToken;
 use tonic::Code;
 
 use crate::{admission::refusal::RefusalReport, request::admitted::AdmittedRequest};
 
 /// The largest request that is shown, without its values. A larger one is counted but cannot be replayed.
 const SHOWN_MAX: usize = 16 << 10;
+
+/// The deepest nesting of txns that is shown. Each takes three levels of JSON, and readers stop at 128.
+const DEPTH_MAX: usize = 40;
 
 /// Events that a slow subscriber may be behind before it loses some.
 const BEHIND: usize = 1024;
@@ -37,11 +42,17 @@ const BEHIND: usize = 1024;
 pub(crate) struct TapSubscribers {
     lines: Sender<Arc<Value>>,
     is_open: AtomicBool,
+    /// Cancelled when the gateway stops, which would otherwise wait for the subscribers.
+    pub(crate) stopped: CancellationToken,
 }
 
 impl TapSubscribers {
     pub(crate) fn new() -> TapSubscribers {
-        TapSubscribers { lines: Sender::new(BEHIND), is_open: AtomicBool::new(false) }
+        TapSubscribers {
+            lines: Sender::new(BEHIND),
+            is_open: AtomicBool::new(false),
+            stopped: CancellationToken::new(),
+        }
     }
 
     /// Subscribes to all events from now on.
@@ -113,7 +124,7 @@ fn request(rpc: Rpc, message: &Bytes) -> Option<Value> {
             shown(&put)
         }
         Rpc::Txn => {
-            let mut txn = decode_txn(message.clone()).ok()?;
+            let mut txn = decode_txn(message.clone()).ok().filter(|txn| depth(txn) <= DEPTH_MAX)?;
             let measured = &mut |op: &mut Op| {
                 if let Op::RequestPut(put) = op {
                     hide_value(put);
@@ -132,6 +143,14 @@ fn request(rpc: Rpc, message: &Bytes) -> Option<Value> {
     }
 }
 
+fn depth(txn: &TxnRequest) -> usize {
+    let nested = txn.success.iter().chain(&txn.failure).filter_map(|op| match &op.request {
+        Some(Op::RequestTxn(txn)) => Some(depth(txn)),
+        _ => None,
+    });
+    1 + nested.max().unwrap_or(0)
+}
+
 fn shown(request: &(impl prost::Message + serde::Serialize)) -> Option<Value> {
     let fits = request.encoded_len() <= SHOWN_MAX;
     fits.then(|| serde_json::to_value(request).ok()).flatten()
@@ -139,7 +158,7 @@ fn shown(request: &(impl prost::Message + serde::Serialize)) -> Option<Value> {
 
 #[cfg(test)]
 mod tests {
-    use forebay_proto::etcdserverpb::{RequestOp, TxnRequest};
+    use forebay_proto::etcdserverpb::RequestOp;
 
     use super::*;
 
@@ -166,6 +185,18 @@ mod tests {
         let secret = serde_json::to_string(&PutRequest { value: "secret".into(), ..Default::default() }).unwrap();
         let secret = secret.split('"').find(|part| part.starts_with("c2Vj")).expect("it is there, in base64");
         assert!(!shown.contains(secret), "{shown}");
+    }
+
+    #[test]
+    fn a_nested_txn_is_shown_only_if_readers_can_parse_it() {
+        let mut op = Op::RequestPut(PutRequest { key: "a".into(), ..Default::default() });
+        for depth in 1..=60 {
+            let txn = TxnRequest { success: vec![RequestOp { request: Some(op) }], ..Default::default() };
+            let line = json!({"request": request(Rpc::Txn, &txn.encode_to_vec().into())}).to_string();
+            let read: Value = serde_json::from_str(&line).expect("a line that can be read");
+            assert_eq!(read["request"].is_object(), depth <= DEPTH_MAX);
+            op = Op::RequestTxn(txn);
+        }
     }
 
     #[test]

@@ -179,6 +179,20 @@ impl Mirror {
         self.trim.forget_through(self.keyspace.compacted_revision());
     }
 
+    /// Returns true if versions below the window are still in memory.
+    pub fn needs_trim(&self) -> bool {
+        self.keyspace.compacting().next().is_some() && self.keyspace.is_published()
+    }
+
+    /// Removes some thousand of the versions below the window. Without this, only later events would remove them.
+    pub fn trim(&mut self) {
+        if self.needs_trim() {
+            self.trim.step(&mut self.keyspace, 1000, self.journal.as_mut());
+            // The tree that readers see keeps the removed versions alive.
+            self.keyspace.advance(self.keyspace.revision());
+        }
+    }
+
     /// Fills the mirror again from a new list of the same upstream, at the current revision or a later one. Watchers
     /// continue from their next revision. If this revision is before the list, they use the window or a private feed.
     ///

@@ -1,7 +1,8 @@
 //! Limits the size of the mirror's window.
 //!
 //! Each published batch is counted. When the window is too large, the floor rises above the oldest batches. The
-//! versions below the floor are then removed in small steps, one with each following batch.
+//! versions below the floor are then removed in small steps: one with each following batch, and more while
+//! none arrives.
 
 use std::collections::VecDeque;
 

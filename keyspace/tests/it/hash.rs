@@ -114,7 +114,7 @@ fn a_snapshot_restored_with_a_bumped_revision_hashes_as_in_a_real_etcd() {
     let step = keyspace.compact_step(1000);
     assert_eq!(step, CompactStep::Finished(104, vec![(at(2), false), (at(4), true)]), "104 itself stays");
     let reader = keyspace.reader();
-    let hash = RevisionHash { hash: 2811356613, compact_revision: 104, revision: 104 };
+    let hash = RevisionHash { hash: 2811356613, compact_revision: 104, revision: 104, alternative: None };
     assert_eq!(reader.hash(0), Ok((hash, 104)));
     keyspace.write().put(b"c", b"3", 0);
     keyspace.publish();

@@ -106,6 +106,9 @@ impl Recording {
             if !read_line(&mut lines, &mut text)? {
                 break;
             }
+            if text.trim().is_empty() {
+                continue;
+            }
             let line: Line = serde_json::from_str(&text)
                 .with_context(|| format!("line {number} is no line of `forebay tap -o json`"))?;
             recording.missed += line.missed.unwrap_or(0);

@@ -73,7 +73,7 @@ pub(crate) async fn check_at_start(
     let answers = fetch(client, identity, members, own.revision, limit).await;
     let differs = |answer: &HashKvAnswer| {
         let HashKvAnswer { compact_revision, hash, .. } = *answer;
-        is_mismatch(&own, &RevisionHash { revision: own.revision, compact_revision, hash })
+        is_mismatch(&own, &RevisionHash { compact_revision, hash, ..own })
     };
     let differing: Vec<_> =
         answers.iter().filter(|(_, answer)| answer.as_ref().is_some_and(differs)).map(|(id, _)| id_text(*id)).collect();
@@ -90,7 +90,7 @@ pub(crate) async fn check_at_start(
 
 /// Returns true if the hashes differ although both members are compacted to the same revision.
 pub(crate) fn is_mismatch(own: &RevisionHash, other: &RevisionHash) -> bool {
-    other.compact_revision == own.compact_revision && other.hash != own.hash
+    other.compact_revision == own.compact_revision && !own.matches(other.hash)
 }
 
 /// On the leader, compares the current data of all members at regular intervals. Ends when the member stops.
@@ -158,7 +158,7 @@ fn find_corrupt(
     let is_corrupt = |answer: &HashKvAnswer| {
         answer.header.revision > revision
             || answer.compact_revision > after.compact_revision
-            || answer.compact_revision == before.compact_revision && answer.hash != before.hash
+            || answer.compact_revision == before.compact_revision && !before.matches(answer.hash)
     };
     answers.iter().find(|(_, answer)| answer.as_ref().is_some_and(is_corrupt)).map(|(id, _)| *id)
 }
@@ -201,7 +201,7 @@ fn compare(leader: u64, own: &RevisionHash, answers: &PeerHashes) -> Comparison 
     for (id, answer) in answers {
         if let Some(answer) = answer.as_ref().filter(comparable) {
             compared += 1;
-            by_hash.entry(answer.hash).or_default().push(*id);
+            by_hash.entry(if own.matches(answer.hash) { own.hash } else { answer.hash }).or_default().push(*id);
         }
     }
     if by_hash.len() == 1 {
@@ -236,7 +236,7 @@ mod tests {
     use super::*;
 
     fn own(revision: i64, compact_revision: i64, hash: u32) -> RevisionHash {
-        RevisionHash { revision, compact_revision, hash }
+        RevisionHash { revision, compact_revision, hash, alternative: None }
     }
 
     fn answer(revision: i64, compact_revision: i64, hash: u32) -> Option<HashKvAnswer> {
@@ -259,6 +259,29 @@ mod tests {
         assert_eq!(found(&[(2, answer(10, 4, 78))]), Some(2), "compacted beyond the leader");
         let changed = own(10, 3, 78);
         assert_eq!(find_corrupt(1, &leader, &changed, 12, &PeerHashes::new()), Some(1));
+    }
+
+    #[test]
+    fn members_with_an_emptied_store_agree_before_and_after_its_compaction() {
+        let mut keyspace = forebay_keyspace::Keyspace::new();
+        keyspace.write().put(b"a", b"1", 0);
+        keyspace.compact(2).unwrap().unwrap().run().unwrap();
+        keyspace.publish();
+        while keyspace.compacting().next().is_some() {
+            keyspace.compact_step(100);
+        }
+        keyspace.write().delete_range(&forebay_proto::KeyRange::Key("a".into()));
+        keyspace.publish();
+        let (lagging, _) = keyspace.reader().hash(3).unwrap();
+        let compacted = keyspace.compact(3).unwrap().unwrap().run().unwrap();
+        assert!(lagging.hash != compacted.hash && lagging.compact_revision == compacted.compact_revision);
+        for (own, other) in [(lagging, compacted), (compacted, lagging)] {
+            let answers = |hash| PeerHashes::from_iter([(2, answer(3, 2, hash))]);
+            assert!(!is_mismatch(&own, &other));
+            assert_eq!(compare(1, &own, &answers(other.hash)), Comparison::Same);
+            assert_eq!(find_corrupt(1, &own, &own, 3, &answers(other.hash)), None);
+            assert_eq!(find_corrupt(1, &own, &own, 3, &answers(other.hash ^ 1)), Some(2));
+        }
     }
 
     #[test]

@@ -9,7 +9,6 @@ use tonic::Status;
 
 use super::disk_space::copy_guard;
 use crate::{
-    backend::given_up,
     member::{Member, queue_error_status},
     raft::QueueError,
 };
@@ -47,8 +46,7 @@ impl Member {
         // During the alarm, the copy cannot make it worse for writers, and is the way out.
         let (is_read_only, disk_guard) = (self.is_alarm_raised(AlarmType::Nospace), copy_guard(self.0.backend.db()));
         let obstacle = || disk_guard().filter(|_| !is_read_only);
-        let defragmented =
-            obstacle().map_or_else(|| self.0.backend.defragment(&obstacle), |reason| Err(given_up(reason)));
+        let defragmented = self.0.backend.defragment(&obstacle);
         // During the defragmentation there were two db files. Measure the free space again, so that the next write is
         // not refused for it.
         self.refresh_disk_reserve();

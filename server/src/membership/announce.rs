@@ -34,9 +34,9 @@ pub(crate) async fn publish(member: &Member) -> Result<(), Status> {
         tracing::warn!(error = status.message(), "failed to publish local member to cluster through raft");
         tokio::time::sleep(PUBLISH_PAUSE).await;
     }
-    // A cluster of one member need not wait for others to decide its version.
+    // A new cluster usually has its version before it serves clients. A silent member must not delay them.
     if member.cluster_version().is_none() && member.raft_status().role == Role::Leader {
-        cluster_version::update(member).await;
+        let _ = tokio::time::timeout(cluster_version::FIRST_LOOK, cluster_version::update(member)).await;
     }
     Ok(())
 }

@@ -128,19 +128,23 @@ pub(crate) async fn plan(
         return Err(BootstrapError::Advertised { name: own.name, listed, advertised });
     }
     match config.initial_state {
-        // Members that start together ask each other, and none can answer yet. Each closes such connections, so that the
-        // others need not wait for a timeout.
-        InitialState::New => tokio::select! {
-            plan = found(config, client, listed, own) => plan,
-            never = close_connections(ports) => match never {},
-        },
+        InitialState::New => closing_connections(ports, found(config, client, listed, own)).await,
         InitialState::Existing => join(config, client, listed, own).await,
     }
 }
 
-async fn close_connections(ports: &[Port]) -> Infallible {
-    future::join_all(ports.iter().map(|port| port.listener.close_connections())).await;
-    future::pending().await
+/// Closes connections to the peer ports while this member asks the others.
+///
+/// Members that start together ask each other, and none can answer yet. Otherwise each would wait for its timeout.
+pub(crate) async fn closing_connections<T>(ports: &[Port], asking: impl Future<Output = T>) -> T {
+    let closing = async {
+        future::join_all(ports.iter().map(|port| port.listener.close_connections())).await;
+        future::pending::<Infallible>().await
+    };
+    tokio::select! {
+        answer = asking => answer,
+        never = closing => match never {},
+    }
 }
 
 /// Returns the plan of a member of a new cluster that ended before its log had any entries. Other members are not asked

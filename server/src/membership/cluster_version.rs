@@ -15,7 +15,7 @@ use crate::{
 /// The interval at which the leader asks the other members.
 const INTERVAL: Duration = Duration::from_secs(4);
 /// The time that other members get to report their versions before this member publishes its own.
-const FIRST_LOOK: Duration = Duration::from_secs(1);
+pub(super) const FIRST_LOOK: Duration = Duration::from_secs(1);
 /// The interval at which a member checks if it has become the leader. A new leader asks the other members at once.
 const LEADERSHIP_POLL: Duration = Duration::from_millis(100);
 

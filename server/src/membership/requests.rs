@@ -171,6 +171,8 @@ impl Member {
         context: Option<String>,
         deadline: Deadline,
     ) -> Result<(), Status> {
+        // Raft drops a change that comes during an election, or before a new leader has committed an entry.
+        self.linearize(deadline).await?;
         let request = self.next_request_id();
         let change = ConfChange {
             id: Some(request),

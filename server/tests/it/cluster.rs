@@ -206,6 +206,50 @@ async fn a_cluster_survives_the_loss_of_its_leader_and_lets_it_rejoin() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_change_of_members_waits_for_an_election() {
+    let mut cluster = Cluster::start(3, |_| {}).await;
+    let id = cluster.nodes[2].member.id();
+    let _gone = cluster.nodes.remove(2).stopped().await;
+    let stopped = cluster.nodes.remove(1).stopped().await;
+    let node = &cluster.nodes[0];
+    eventually("no leader", || async { node.status(StatusRequest {}).await.unwrap().leader == 0 }).await;
+    let request = MemberRemoveRequest { id };
+    let (removed, _restarted): (Result<MemberRemoveResponse, _>, _) =
+        tokio::join!(node.call("/etcdserverpb.Cluster/MemberRemove", &request), stopped.start());
+    // On a busy machine, the election may take longer than a request may wait.
+    assert!(
+        removed.as_ref().map_or_else(|status| status.message().contains("timed out"), |left| left.members.len() == 2),
+        "{removed:?}"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_does_not_keep_others_waiting_during_its_initial_corruption_check() {
+    let mut cluster = Cluster::start(2, |config| config.initial_corrupt_check = true).await;
+    let [own, other] = [0, 1].map(|at| cluster.urls[at].trim_start_matches("http://").to_owned());
+    let _gone = cluster.nodes.remove(1).stopped().await;
+    let stopped = cluster.nodes.remove(0).stopped().await;
+    let silent = loop {
+        // The stopped member may not have closed the port yet.
+        if let Ok(listener) = tokio::net::TcpListener::bind(&other).await {
+            break listener;
+        }
+        tokio::time::sleep(Duration::from_millis(1)).await;
+    };
+    let asking = async {
+        let _unanswered = silent.accept().await.unwrap();
+        let connection = TcpStream::connect(&own).await.unwrap();
+        tokio::time::timeout(Duration::from_secs(5), connection.peek(&mut [0])).await
+    };
+    tokio::select! {
+        _ = stopped.start() => panic!("the member serves without a quorum"),
+        read = tokio::time::timeout(LIMIT, asking) => {
+            assert_eq!(read.expect("the member asks").expect("the connection is closed").unwrap(), 0);
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn without_a_quorum_streams_that_require_a_leader_end_and_others_go_on() {
     let mut cluster = Cluster::start(3, |_| {}).await;
     let [watch, keep_alive] = ["/etcdserverpb.Watch/Watch", "/etcdserverpb.Lease/LeaseKeepAlive"];

@@ -296,7 +296,7 @@ fn an_invalid_initial_cluster_stops_only_a_new_member() {
         [format!("--wal-dir={}", dir.path().display()), "--initial-cluster=default=http://localhost:2380,b=".into()];
     std::fs::create_dir(dir.path().join("lost+found")).expect("a writable directory");
     assert!(load(&args, &Vec::new(), None).is_err());
-    std::fs::write(dir.path().join("0-0.wal"), "").expect("a writable file");
+    std::fs::write(dir.path().join("0000000000000000-0000000000000000.wal"), "").expect("a writable file");
     assert!(load(&args, &Vec::new(), None).is_ok());
 }
 

@@ -30,6 +30,11 @@ pub(super) fn notices(s: &GatewaySettings) -> Vec<Notice> {
             !s.discovery_srv_name.is_empty() && s.discovery_srv.is_empty(),
             "it needs --discovery-srv",
         ),
+        (
+            "mirror-prefix",
+            s.mirror_prefix.iter().any(|prefix| !prefix.starts_with(&s.namespace) && !s.namespace.starts_with(prefix)),
+            "prefixes outside --namespace are ignored; begin each with the namespace",
+        ),
     ];
     let failed = checks.into_iter().filter(|(_, is_ineffective, _)| *is_ineffective);
     failed.map(|(flag, _, reason)| notice(flag, reason)).chain(too_many_streams(s.max_concurrent_streams)).collect()

@@ -181,6 +181,16 @@ fn values_that_cannot_be_honoured_are_reported() {
 }
 
 #[test]
+fn a_mirror_prefix_outside_the_namespace_is_reported() {
+    let notices = |prefix: &str| match load(&["--endpoints=a:1", "--namespace=/a/", "--mirror-prefix", prefix], &[]) {
+        Ok(Invocation::Run(ready)) => ready.notices.len(),
+        other => panic!("{prefix}: {other:?}"),
+    };
+    let usual = notices("/a/pods/");
+    assert_eq!((notices("/"), notices("/a/pods/,/jobs/")), (usual, usual + 1));
+}
+
+#[test]
 fn a_keepalive_flag_of_zero_does_not_reset_the_other_one() {
     let flags = ["--endpoints=a:1", "--grpc-keepalive-interval=5s", "--grpc-keepalive-timeout=0"];
     let keepalive = config(&flags, &[]).grpc_keepalive;

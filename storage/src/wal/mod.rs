@@ -28,9 +28,12 @@ pub(crate) mod tests;
 
 use std::{
     collections::VecDeque,
-    fmt, io,
+    fmt,
+    fs::DirEntry,
+    io,
     path::{Path, PathBuf},
     sync::Arc,
+    time::SystemTime,
     time::{Duration, Instant},
 };
 
@@ -127,6 +130,13 @@ pub fn exists(disk: &dyn Disk, dir: &Path) -> Result<bool, WalError> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
         Err(error) => Err(error).context("list", dir),
     }
+}
+
+/// Returns when the log in a directory of the operating system was last written; `None` if there is no log.
+pub fn written_at(dir: &Path) -> Option<SystemTime> {
+    let is_segment = |entry: &DirEntry| entry.file_name().to_str().and_then(SegmentName::parse).is_some();
+    let segments = dir.read_dir().ok()?.flatten().filter(is_segment);
+    segments.filter_map(|segment| segment.metadata().ok()?.modified().ok()).max()
 }
 
 impl Wal {

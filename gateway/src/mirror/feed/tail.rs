@@ -60,6 +60,8 @@ const LIST_BYTES_PER_SECOND: u64 = 20 << 20;
 /// Pause between two streams. It doubles each time, up to `REOPEN_PAUSE_MAX`, until a stream delivers something.
 const REOPEN_PAUSE: Duration = Duration::from_millis(20);
 const REOPEN_PAUSE_MAX: Duration = Duration::from_secs(1);
+/// Pause between two steps that remove versions below the window.
+const TRIM_PAUSE: Duration = Duration::from_millis(2);
 /// Label in metrics for a stream that counted as dead.
 const STALLED: &str = "stalled";
 /// Label in metrics for a stream that the gateway's token did not allow.
@@ -256,6 +258,10 @@ impl WatchTail<'_> {
                     let before = std::mem::replace(&mut buffered, replies.buffered());
                     self.last_event_at = Instant::now();
                     if buffered > 0 && buffered != before { Ok(()) } else { Err(StreamEnd::Reopen(STALLED)) }
+                }
+                () = time::sleep(TRIM_PAUSE), if self.mirror.needs_trim() => {
+                    self.mirror.trim();
+                    Ok(())
                 }
                 () = time::sleep_until(late_at), if self.due.is_some() => Err(FeedError::Late.into()),
                 () = time::sleep_until(relist_at), if self.due.is_none() && self.behind.is_some() => {

@@ -36,7 +36,7 @@ async fn filled() -> (Setup, tempfile::TempDir) {
 }
 
 /// Stops the gateway, and waits until its file is closed.
-async fn stop(setup: Setup, dir: &Path) -> FakeEtcd {
+pub(super) async fn stop(setup: Setup, dir: &Path) -> FakeEtcd {
     setup.until("the file has a checkpoint", || setup.metric("forebay_mirror_bytes", "") > 0.0).await;
     let etcd = setup.etcd.clone();
     drop(setup);
@@ -157,4 +157,21 @@ async fn one_change_may_replace_more_values_than_fit_in_memory() {
     setup.put("a", "later").await;
     assert_eq!(value(&setup.get("a").await), "later");
     assert_eq!(setup.metric("forebay_mirror_rebuilds_total", ""), 0.0);
+}
+
+#[tokio::test]
+async fn a_watcher_is_cancelled_if_its_message_does_not_fit_into_the_process() {
+    let (etcd, dir) = (FakeEtcd::new(), tempfile::tempdir().unwrap());
+    write_all(&etcd, "first");
+    let dir = Some(dir.path().into());
+    let config = MirrorConfig { max_bytes: MEMORY, dir, process_bytes_max: 0, past_revisions: 0, ..Default::default() };
+    let setup = Setup::over(etcd, config).await;
+    check_list(&setup, "first").await;
+    let (mut plain, mut with_previous) = (setup.watch(None).await, setup.watch(None).await);
+    plain.create(all_from(0)).await;
+    with_previous.create(pb::WatchCreateRequest { prev_kv: true, ..all_from(0) }).await;
+    setup.etcd.put_all((0..KEYS).map(key), "small");
+    assert_eq!(plain.next().await.events.len(), KEYS);
+    let response = with_previous.next().await;
+    assert!(response.canceled && response.cancel_reason.contains("memory"), "{}", response.cancel_reason);
 }

@@ -33,6 +33,30 @@ async fn a_confined_mirror_has_all_keys_only_if_etcd_is_too_old_for_less() {
     }
 }
 
+#[tokio::test]
+async fn a_confined_mirror_resumes_a_file_of_all_keys_only_if_etcd_is_too_old_for_less() {
+    for (release, resumes, served) in [("3.4", 1.0, "hit"), ("3.7", 0.0, "uncovered")] {
+        let Some(etcd) = Etcd::start(release).await else { continue };
+        let dir = tempfile::tempdir().unwrap();
+        let start = async |is_confined| {
+            let (prefixes, dir) = (vec!["own/".into()], Some(dir.path().into()));
+            let mirror = MirrorConfig { prefixes, is_confined, dir, ..MirrorConfig::default() };
+            let (gateway, _, registry) = tcp_gateway(&Config { mirror: Some(mirror), ..Config::default() }, &etcd.url);
+            let setup = Setup { etcd: FakeEtcd::new(), api: gateway.api(), gateway, registry };
+            setup.serving().await;
+            setup
+        };
+        let first = start(false).await;
+        first.put("other", "v").await;
+        first.get("other").await;
+        super::file::stop(first, dir.path()).await;
+        let second = start(true).await;
+        second.get("other").await;
+        let seen = (second.metric("forebay_mirror_resumes_total", ""), second.served(served));
+        assert_eq!(seen, (resumes, 1.0), "etcd {release}");
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn many_watchers_of_other_keys_get_their_events_at_once() {
     let setup = reduced(AdmissionConfig::default()).await;

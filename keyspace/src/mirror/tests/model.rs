@@ -258,6 +258,9 @@ fn run(seed: u64, reached: &mut Coverage) {
             141..145 if upstream.store.compacted() > 0 => {
                 known = upstream.store.compacted();
                 mirror.set_compacted(known);
+                if known % 2 == 0 {
+                    mirror.trim();
+                }
             }
             145..147 => {
                 mirror.replace(upstream.load(&mut rng, &ranges)).unwrap();

@@ -9,6 +9,7 @@ use crate::{
         Mode, OnLimit, RuleSpec, Spec,
         document::{CATCH_ALL, EXEMPT},
     },
+    units::Rate,
 };
 
 pub(super) fn check(spec: &Spec, position: &CheckPosition, findings: &mut Findings) {
@@ -178,9 +179,7 @@ fn without_effect(limits: &Limits, matches: &Match, position: &CheckPosition, fi
 /// Warns about limits of one flow that are higher than those of all flows together.
 fn below(own: &Limits, total: &Limits, position: &CheckPosition, findings: &mut Findings) {
     let wider = |own: Option<u64>, total: Option<u64>| own.zip(total).is_some_and(|(own, total)| own > total);
-    let rate = |rate: Option<crate::units::Rate>| {
-        rate.map(|rate| rate.amount().saturating_mul(3600 / rate.period().as_secs()))
-    };
+    let rate = |rate: Option<Rate>| rate.map(Rate::amount_per_hour);
     let pairs = [
         ("requests", rate(own.requests), rate(total.requests)),
         ("load", rate(own.load), rate(total.load)),

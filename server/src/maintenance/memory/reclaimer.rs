@@ -47,8 +47,8 @@ pub(super) struct Reclaimer {
     runtime: Handle,
     /// The revision at the start. Everything up to it is in the db file.
     loaded: i64,
-    /// The last compaction whose memory was returned, and when that was.
-    compacted: (i64, Instant),
+    /// The last compaction whose memory was returned, and when that was. `None` if one was unfinished at the start.
+    compacted: (Option<i64>, Instant),
     /// The memory in use when the keys were last visited.
     used_then: u64,
     /// The beginning of the time at [`FULL_PERCENT`] or above.
@@ -64,6 +64,7 @@ impl Reclaimer {
         allocator: AllocatorControl,
     ) -> Reclaimer {
         let reader = keyspace.lock().reader();
+        let compacted = finished_compaction(&keyspace.lock());
         Reclaimer {
             limit,
             keyspace: Arc::downgrade(keyspace),
@@ -72,7 +73,7 @@ impl Reclaimer {
             allocator,
             runtime: Handle::current(),
             loaded: reader.revision(),
-            compacted: (reader.compacted_revision(), Instant::now()),
+            compacted: (compacted, Instant::now()),
             evictor: Evictor::new(reader, KEPT_VALUES),
             used_then: 0,
             short_since: None,
@@ -133,14 +134,14 @@ impl Reclaimer {
 
     /// Returns the memory of a compaction to the system, once its last version is removed.
     fn return_compacted(&mut self, stored: i64) {
-        if let Some(revision) = self.finished_compaction().filter(|revision| *revision != self.compacted.0) {
+        if let Some(revision) = self.finished_compaction().filter(|revision| Some(*revision) != self.compacted.0) {
             self.evictor.forget_compacted(revision);
             (self.allocator.release)();
             let live = self.evictor.measure().total();
             if resident().is_some_and(|used| used > live + live / 4) {
                 self.repack(live, stored);
             }
-            self.compacted = (revision, Instant::now());
+            self.compacted = (Some(revision), Instant::now());
         }
         if self.compacted.1.elapsed() < RELEASE_FOR {
             (self.allocator.release)();
@@ -159,11 +160,16 @@ impl Reclaimer {
         }
     }
 
-    /// The compacted revision, unless versions are being removed. It does not wait long, because a throttled apply holds
-    /// the lock while it waits for this thread.
+    /// Calls [`finished_compaction`]. It does not wait long, because a throttled apply holds the lock while it waits for
+    /// this thread.
     fn finished_compaction(&self) -> Option<i64> {
         let keyspace = self.keyspace.upgrade()?;
         let keyspace = keyspace.try_lock_for(Duration::from_millis(2))?;
-        (keyspace.compacting().count() == 0).then(|| keyspace.compacted_revision())
+        finished_compaction(&keyspace)
     }
+}
+
+/// Returns the compacted revision, unless versions are being removed.
+fn finished_compaction(keyspace: &Keyspace) -> Option<i64> {
+    keyspace.compacting().next().is_none().then(|| keyspace.compacted_revision())
 }
