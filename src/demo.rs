@@ -8,7 +8,7 @@ mod cluster;
 mod comparison;
 mod load;
 
-use std::{fs, io::Write as _, path::Path, pin::pin, time::Duration};
+use std::{fs, io::Write as _, path::Path, pin::pin, process::ExitCode, time::Duration};
 
 use anyhow::Context as _;
 
@@ -24,6 +24,7 @@ use crate::{
         table::{Flag, Slot},
     },
     report::Report,
+    report::print,
     signals::{self, StopSignal},
 };
 
@@ -157,10 +158,7 @@ async fn show(settings: &DemoSettings, dir: &Path) -> anyhow::Result<Cluster> {
 
     let comparison = Comparison { bare, guarded };
     let page = if settings.json { format!("{:#}\n", comparison.json()) } else { comparison.to_string() };
-    let mut out = std::io::stdout().lock();
-    // If stdout is closed, the reader needs no more output.
-    let _ = out.write_all(page.as_bytes()).and_then(|()| out.flush());
-    drop(out);
+    anyhow::ensure!(print(&page) == ExitCode::SUCCESS, "the result is lost");
     if settings.keep {
         print_progress(&format!(
             "\nIt all runs until Ctrl-C, with its policy in {}:\n  {gateway}/console/\n  forebay top --endpoint {gateway}\n  \

@@ -1,6 +1,6 @@
 //! The output of a command, and the functions that print it.
 
-use std::{io, io::Write as _, process::ExitCode};
+use std::{io, io::Write as _, ops::ControlFlow, process::ExitCode};
 
 use crate::flags::{Problem, syntax};
 
@@ -26,10 +26,19 @@ impl Report {
 
 /// Writes to stdout. It is no error if the reader closes the pipe early, as `head` does.
 pub(crate) fn print(text: &str) -> ExitCode {
+    print_part(text).break_value().unwrap_or(ExitCode::SUCCESS)
+}
+
+/// Like [`print()`], for output that goes on. Breaks with the command's exit status if no more can be written.
+pub(crate) fn print_part(text: &str) -> ControlFlow<ExitCode> {
     let mut out = io::stdout().lock();
     match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
-        Err(error) if error.kind() != io::ErrorKind::BrokenPipe => ExitCode::FAILURE,
-        _ => ExitCode::SUCCESS,
+        Ok(()) => ControlFlow::Continue(()),
+        Err(error) if error.kind() == io::ErrorKind::BrokenPipe => ControlFlow::Break(ExitCode::SUCCESS),
+        Err(error) => {
+            print_error(&format!("cannot write the output: {error}\n"));
+            ControlFlow::Break(ExitCode::FAILURE)
+        }
     }
 }
 

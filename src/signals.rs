@@ -24,6 +24,10 @@ pub enum StopSignal {
 }
 
 impl StopSignal {
+    fn of(signal: i32) -> StopSignal {
+        if signal == signal::SIGINT { StopSignal::Interrupt } else { StopSignal::Terminate }
+    }
+
     /// The signal's name as Go prints it.
     pub fn as_str(self) -> &'static str {
         match self {
@@ -56,10 +60,7 @@ pub async fn stop(at_most: Option<Duration>) -> io::Result<StopSignal> {
     IS_STARTING.store(false, Ordering::SeqCst);
     let (sender, receiver) = oneshot::channel();
     thread::Builder::new().name("signals".to_owned()).spawn(move || {
-        let mut stops = signals.forever().map(|signal| match signal {
-            signal::SIGINT => StopSignal::Interrupt,
-            _ => StopSignal::Terminate,
-        });
+        let mut stops = signals.forever().map(StopSignal::of);
         let Some(first) = stops.next() else { return };
         if sender.send(first).is_err() {
             end_by(first);
@@ -75,6 +76,18 @@ pub async fn stop(at_most: Option<Duration>) -> io::Result<StopSignal> {
         }
     })?;
     receiver.await.map_err(io::Error::other)
+}
+
+/// Runs `clean_up` before SIGINT or SIGTERM ends the process. It is for commands that do not wait for [`stop`].
+pub fn clean_up_at_stop(clean_up: impl FnOnce() + Send + 'static) -> io::Result<()> {
+    let mut signals = Signals::new([signal::SIGINT, signal::SIGTERM])?;
+    let wait = move || {
+        if let Some(signal) = signals.forever().next() {
+            clean_up();
+            end_by(StopSignal::of(signal));
+        }
+    };
+    thread::Builder::new().name("signals".to_owned()).spawn(wait).map(drop)
 }
 
 /// Ends the process by the signal itself, as etcd does, so that the parent process sees the reason.

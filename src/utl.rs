@@ -9,6 +9,7 @@ pub mod heal;
 pub mod live;
 pub mod offline;
 mod outcome;
+mod scratch;
 pub mod snapshot;
 pub mod space;
 

@@ -219,3 +219,26 @@ fn flags_that_several_commands_have_are_written_in_the_same_way() {
         }
     }
 }
+
+#[test]
+fn output_that_cannot_be_written_is_reported() {
+    for command in ["version", "openapi"] {
+        let full = std::fs::File::create("/dev/full").unwrap();
+        let output = Command::new(env!("CARGO_BIN_EXE_forebay")).arg(command).stdout(full).output().unwrap();
+        assert_eq!(output.status.code(), Some(1));
+        assert!(output.stderr.starts_with(b"cannot write the output: "), "{output:?}");
+    }
+}
+
+#[test]
+fn a_signal_removes_the_temporary_copy_of_a_database() {
+    let (dir, silent) = (tempfile::tempdir().unwrap(), std::net::TcpListener::bind("127.0.0.1:0").unwrap());
+    let flags =
+        [format!("--endpoints={}", silent.local_addr().unwrap()), format!("--tmp-dir={}", dir.path().display())];
+    let mut child = Command::new(env!("CARGO_BIN_EXE_forebay")).args(["utl", "space"]).args(flags).spawn().unwrap();
+    let _connection = silent.accept().unwrap();
+    assert_eq!(dir.path().read_dir().unwrap().count(), 1);
+    rustix::process::kill_process(rustix::process::Pid::from_child(&child), rustix::process::Signal::TERM).unwrap();
+    assert_eq!(child.wait().unwrap().code(), None);
+    assert_eq!(dir.path().read_dir().unwrap().count(), 0);
+}

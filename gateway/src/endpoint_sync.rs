@@ -6,6 +6,7 @@ use forebay_proto::{
     Error,
     etcdserverpb::{MemberListRequest, MemberListResponse},
 };
+use http::HeaderName;
 use http::uri::Scheme;
 use tonic::Status;
 
@@ -38,7 +39,7 @@ pub(crate) async fn run(sync: EndpointSync, pool: &Pool, client: &GatewayClient)
         let used: Vec<Address> = health.iter().map(|(address, _)| address.clone()).collect();
         let connected: Vec<Address> =
             health.into_iter().filter_map(|(address, health)| health.map(|_| address)).collect();
-        match current_members(client, &used).await {
+        match current_members(sync, client, &used).await {
             // The list came over a connection that was made since. Nothing is known about its endpoint yet.
             Ok(_) if !is_following && connected.is_empty() => {}
             Ok(MemberAddresses { voters, learners })
@@ -76,9 +77,13 @@ fn is_refusal(status: &Status) -> bool {
 
 /// Returns the members. A quorum confirms the list only if it would change the endpoints, because a linearizable read
 /// that begins just as the quorum is lost delays the reads of clients.
-async fn current_members(client: &GatewayClient, used: &[Address]) -> Result<MemberAddresses, Status> {
-    let local = members(client, used, false).await?;
-    if covers_exactly(used, &local.voters) { Ok(local) } else { members(client, used, true).await }
+async fn current_members(
+    sync: EndpointSync,
+    client: &GatewayClient,
+    used: &[Address],
+) -> Result<MemberAddresses, Status> {
+    let local = members(sync, client, used, false).await?;
+    if covers_exactly(used, &local.voters) { Ok(local) } else { members(sync, client, used, true).await }
 }
 
 /// Returns true if the endpoints lead to every voter that has an address, and to nothing else.
@@ -87,8 +92,16 @@ fn covers_exactly(used: &[Address], voters: &[Vec<Address>]) -> bool {
     are_members(used, voters) && voters.iter().all(is_covered)
 }
 
-async fn members(client: &GatewayClient, used: &[Address], linearizable: bool) -> Result<MemberAddresses, Status> {
-    let listed: MemberListResponse = client.unary(MEMBER_LIST, &MemberListRequest { linearizable }, TIMEOUT).await?;
+async fn members(
+    sync: EndpointSync,
+    client: &GatewayClient,
+    used: &[Address],
+    linearizable: bool,
+) -> Result<MemberAddresses, Status> {
+    // In front of a single member, the URLs of gateways would look like those of that member.
+    let mark = (!sync.is_explicit).then(|| HeaderName::from_static(forebay_proto::MEMBER_URLS_KEY));
+    let request = MemberListRequest { linearizable };
+    let listed: MemberListResponse = client.unary_with_mark(MEMBER_LIST, &request, TIMEOUT, mark).await?;
     let usable = |url: &String| url.parse().ok().filter(|address| may_use(address, used));
     let addresses = |is_learner: bool| {
         let members = listed.members.iter().filter(|member| member.is_learner == is_learner);

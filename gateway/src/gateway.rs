@@ -4,7 +4,8 @@ use std::{sync::Arc, time::Duration};
 
 use arc_swap::ArcSwap;
 use forebay_edge::Api;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, OptionFuture};
+use tokio_util::sync::CancellationToken;
 
 use crate::{
     admission::{Admission, PolicyFile},
@@ -30,6 +31,8 @@ pub struct Gateway {
     registrar: Option<Arc<Registrar>>,
     endpoint_sync: Option<EndpointSync>,
     id: GatewayId,
+    /// Ends the tasks that write the gateway's own keys, so that these stay deleted after a stop.
+    leaving: CancellationToken,
 }
 
 impl Gateway {
@@ -54,6 +57,7 @@ impl Gateway {
             registrar,
             endpoint_sync: config.endpoint_sync,
             id: config.id,
+            leaving: CancellationToken::new(),
         }
     }
 
@@ -87,9 +91,9 @@ impl Gateway {
         tokio::join!(
             admission.run(file),
             announce_quotas,
-            share_limits,
+            self.leaving.run_until_cancelled(share_limits),
             status_poll::run(&self.upstream, gateway_client),
-            self.register(),
+            self.leaving.run_until_cancelled(self.register()),
             self.follow_members()
         );
     }
@@ -112,9 +116,10 @@ impl Gateway {
     ///
     /// The listener sends GOAWAY to the clients' connections.
     pub async fn drain(&self, grace: Duration) -> bool {
-        if let Some(registrar) = &self.registrar {
-            registrar.end().await;
-        }
+        self.leaving.cancel();
+        // Other gateways drop this one from their member lists before its clients reconnect.
+        let unregister = OptionFuture::from(self.registrar.as_deref().map(Registrar::end));
+        tokio::join!(unregister, self.admission.give_up_shares(&self.gateway_client, self.id));
         self.admission.0.reporter.tap.stopped.cancel();
         self.draining.drain(grace).await
     }

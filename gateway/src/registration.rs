@@ -109,13 +109,10 @@ impl Registrar {
 
     async fn refresh(&self) -> Result<(), Status> {
         let lease = *self.lease.lock();
-        let is_registered = match lease {
-            Some(id) => self.renew(id).await?,
-            None => false,
+        let lease = match lease {
+            Some(id) if self.renew(id).await? => id,
+            _ => self.register().await?,
         };
-        if !is_registered {
-            self.register().await?;
-        }
         let folder = format!("{}/", self.registration.prefix);
         let KeyRange::Range(key, range_end) = prefix::range(folder.as_bytes()) else {
             unreachable!("a prefix that ends with a slash has a range end")
@@ -123,6 +120,10 @@ impl Registrar {
         let range = RangeRequest { key, range_end, ..RangeRequest::default() };
         let listed =
             self.gateway_client.unary::<RangeResponse>("/etcdserverpb.KV/Range", &range, REQUEST_TIMEOUT).await?;
+        // Another gateway with the same address takes the key over, and deletes it when it stops.
+        if listed.kvs.iter().all(|kv| kv.key != self.registration.key()) {
+            return self.put_key(lease).await;
+        }
         let entries = listed.kvs.iter().filter_map(|kv| serde_json::from_slice::<RegistryEntry>(&kv.value).ok());
         let urls: Vec<String> = entries.map(|entry| self.registration.url(&entry.addr)).collect();
         if !urls.is_empty() && **self.client_urls.load() != urls {
@@ -139,28 +140,37 @@ impl Registrar {
         Ok(renewed.ttl > 0)
     }
 
-    async fn register(&self) -> Result<(), Status> {
-        let Registration { prefix, address, ttl, .. } = &self.registration;
+    /// Writes the gateway's key with a new lease, and returns the lease.
+    async fn register(&self) -> Result<i64, Status> {
+        let Registration { address, ttl, .. } = &self.registration;
         let grant = LeaseGrantRequest { ttl: ttl.as_secs().cast_signed(), id: 0 };
         let lease = self
             .gateway_client
             .unary::<LeaseGrantResponse>("/etcdserverpb.Lease/LeaseGrant", &grant, REQUEST_TIMEOUT)
             .await?
             .id;
-        let name = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
-        let metadata = serde_json::json!({ "name": name.trim() }).to_string().into();
-        let value = serde_json::to_vec(&RegistryEntry { op: 0, addr: address.clone(), metadata })
-            .expect("strings can be written as JSON")
-            .into();
-        let put = PutRequest { key: format!("{prefix}/{address}").into(), value, lease, ..PutRequest::default() };
-        self.gateway_client.unary::<PutResponse>("/etcdserverpb.KV/Put", &put, REQUEST_TIMEOUT).await?;
+        self.put_key(lease).await?;
         *self.lease.lock() = Some(lease);
         tracing::info!(addr = address, lease_ttl = ttl.as_secs(), "registered session with lease");
-        Ok(())
+        Ok(lease)
+    }
+
+    async fn put_key(&self, lease: i64) -> Result<(), Status> {
+        let name = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
+        let metadata = serde_json::json!({ "name": name.trim() }).to_string().into();
+        let value = serde_json::to_vec(&RegistryEntry { op: 0, addr: self.registration.address.clone(), metadata })
+            .expect("strings can be written as JSON")
+            .into();
+        let put = PutRequest { key: self.registration.key().into(), value, lease, ..PutRequest::default() };
+        self.gateway_client.unary::<PutResponse>("/etcdserverpb.KV/Put", &put, REQUEST_TIMEOUT).await.map(drop)
     }
 }
 
 impl Registration {
+    fn key(&self) -> String {
+        format!("{}/{}", self.prefix, self.address)
+    }
+
     fn url(&self, address: &str) -> String {
         if address.contains("://") { address.to_owned() } else { format!("{}://{address}", self.scheme) }
     }

@@ -65,7 +65,7 @@ pub fn in_namespace(policy: &Policy, client: &Client, keys: Vec<KeyRange>) -> Ve
     let Some(Namespace { prefix, .. }) = policy.namespace(client) else { return keys };
     let prefixed = |key: &[u8]| Bytes::from([prefix, key].concat());
     let confine = |range| match range {
-        range if prefix::holds(prefix, &range) => range,
+        range if range.start().starts_with(prefix) => prefix::within(prefix, &range),
         KeyRange::Key(key) => KeyRange::Key(prefixed(&key)),
         KeyRange::Range(key, end) => KeyRange::Range(prefixed(&key), prefixed(&end)),
         KeyRange::From(key) => prefix::within(prefix, &KeyRange::From(prefixed(&key))),
@@ -293,6 +293,7 @@ mod tests {
         assert_eq!(in_namespace(&Policy::builtin(), &client, given.clone()), given);
         let keys = in_namespace(&policy, &client, given);
         let rest = KeyRange::Range("/a/x".into(), "/a0".into());
+        assert_eq!(in_namespace(&policy, &client, vec![KeyRange::From("/a/x".into())]), keys[4..]);
         assert_eq!(keys, [key("/a/x"), key("/a/x"), prefix::range(b"/a/x/"), prefix::range(b"/a/"), rest]);
         let request = Request { keys: &keys[..1], ..Request::new(&client, Rpc::Put) };
         let text = explain(&policy, &request, Cost::predict(&request, None)).to_string();

@@ -50,7 +50,7 @@ pub use crate::{
     cost::{ActualCost, Cost, ExpectedObjects, SEATS_MAX},
     fair::{EnqueueOutcome, Occupancy, RejectReason, Scheduler, SeatRequest, Ticket, WakeOutcome},
     file::{Distinguisher, Mode, OnLimit, Scope},
-    limits::{Accounts, Charge, ChargeDecision, Limit, LimitRefusal, Receipt, Share},
+    limits::{Accounts, Charge, ChargeDecision, Limit, LimitRefusal, RateDemand, Receipt, Share},
     policy::{Codel, HardLimits, Level, LevelId, Limits, Match, Namespace, Policy, Quota, Rule, RuleId},
     recording::Recording,
     request::{RangeContent, Request, ScannedObjects},

@@ -152,15 +152,22 @@ impl Share {
     pub const WHOLE: Share = Share(1_000_000);
 }
 
+/// What clients have asked of a rule's rates, whether it was refused or not.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct RateDemand {
+    pub requests: u64,
+    /// In bytes.
+    pub load: u64,
+}
+
 /// All accounts that differ from a new one.
 #[derive(Debug, Default)]
 pub struct Accounts {
     accounts: HashMap<AccountKey, Account>,
     /// The shares by [`Rule::key`], for rules whose limits are divided among gateways.
     shares: HashMap<u64, Share>,
-    /// The demand by [`Rule::key`] since the last [`Accounts::take_demand`]. It is counted in requests, or in load if
-    /// the rule limits only load.
-    demand: HashMap<u64, u64>,
+    /// The demand by [`Rule::key`] since the last [`Accounts::take_demand`].
+    demand: HashMap<u64, RateDemand>,
     /// Number of charges since idle accounts were dropped.
     charges: usize,
 }
@@ -222,7 +229,9 @@ impl Accounts {
         let verdict = self.required_wait(&demand, class.rule, rule, flow);
         // A request that waits for a settlement is charged again, and counts then.
         if !verdict.is_err_and(|refusal| refusal.awaits_settlement) {
-            self.record_demand(rule, 1, cost.load);
+            for rule in [class.rule].into_iter().chain(class.shadow) {
+                self.record_demand(policy.rule(rule), 1, cost.load);
+            }
         }
         let shadow = class.shadow.map(|rule| {
             let flow = policy.flow(rule, request);
@@ -286,8 +295,8 @@ impl Accounts {
     /// Records the demand under a rule whose limits are divided among gateways.
     fn record_demand(&mut self, rule: &Rule, requests: u64, load: u64) {
         if rule.scope == Scope::Cluster {
-            let limits_requests = rule.limits.requests.or(rule.total.requests).is_some();
-            *self.demand.entry(rule.key).or_default() += if limits_requests { requests } else { load };
+            let demand = self.demand.entry(rule.key).or_default();
+            *demand = RateDemand { requests: demand.requests + requests, load: demand.load.saturating_add(load) };
         }
     }
 
@@ -297,7 +306,7 @@ impl Accounts {
     }
 
     /// The demand since the last call by [`Rule::key`], for rules whose limits are divided among gateways.
-    pub fn take_demand(&mut self) -> HashMap<u64, u64> {
+    pub fn take_demand(&mut self) -> HashMap<u64, RateDemand> {
         std::mem::take(&mut self.demand)
     }
 

@@ -173,8 +173,14 @@ fn backups(path: &Path) -> io::Result<Vec<(String, PathBuf)>> {
 /// Removes files that are too old or too many. Then it compresses the others, which needs free space.
 fn tidy(path: &Path, rotation: Rotation, now: SystemTime) -> io::Result<()> {
     let oldest = rotation.age_max.and_then(|age| now.checked_sub(age)).map(stamp);
+    // A compressed file beside its original is incomplete: the process ended while it was written.
+    let is_incomplete =
+        |file: &Path| file.extension().is_some_and(|end| end == "gz") && file.with_extension("").exists();
+    let (incomplete, complete): (Vec<_>, Vec<_>) =
+        backups(path)?.into_iter().partition(|(_, file)| is_incomplete(file));
+    incomplete.iter().try_for_each(|(_, file)| fs::remove_file(file))?;
     let mut uncompressed = Vec::new();
-    for (at, (when, backup)) in backups(path)?.into_iter().enumerate() {
+    for (at, (when, backup)) in complete.into_iter().enumerate() {
         let is_too_many = rotation.backups_max.is_some_and(|most| at >= most);
         if is_too_many || oldest.as_ref().is_some_and(|oldest| when < *oldest) {
             fs::remove_file(backup)?;
@@ -281,6 +287,17 @@ mod tests {
             (dir.path().join("log"), Rotation { backups_max: Some(1), compress: true, ..rotation(1) });
         assert!(tidy(&path, rotation, UNIX_EPOCH).is_err());
         assert_eq!(backups(&path).unwrap().into_iter().map(|(_, path)| path).collect::<Vec<_>>(), [new]);
+    }
+
+    #[test]
+    fn an_interrupted_compression_does_not_replace_its_original() {
+        let dir = tempfile::tempdir().unwrap();
+        let original = dir.path().join("log-1970-01-01T00-00-00.000");
+        fs::write(&original, "whole").unwrap();
+        fs::write(dir.path().join("log-1970-01-01T00-00-00.000.gz"), "half").unwrap();
+        let path = dir.path().join("log");
+        tidy(&path, Rotation { backups_max: Some(1), ..rotation(1) }, UNIX_EPOCH).unwrap();
+        assert_eq!(backups(&path).unwrap().into_iter().map(|(_, path)| path).collect::<Vec<_>>(), [original]);
     }
 
     #[test]

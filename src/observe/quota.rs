@@ -7,9 +7,12 @@ use serde::Deserialize;
 use super::{
     arguments::{Arguments, OutputFormat},
     request::{self, parse_json},
-    table::{Table, print},
+    table::Table,
 };
-use crate::flags::Problem;
+use crate::{
+    flags::Problem,
+    report::{print, print_error},
+};
 
 /// The response of `/forebay/v1/quota`.
 #[derive(Debug, Deserialize)]
@@ -51,10 +54,10 @@ pub fn quota(args: &[String]) -> Result<ExitCode, Problem> {
     }
     let quotas: Quotas = parse_json(&text)?;
     for Quota { quota, .. } in quotas.quotas.iter().filter(|quota| quota.bytes_uncounted) {
-        eprintln!(
-            "warning: the bytes of quota {} are not enforced, because its keys are not mirrored",
+        print_error(&format!(
+            "warning: the bytes of quota {} are not enforced, because its keys are not mirrored\n",
             quota.escape_debug()
-        );
+        ));
     }
     let mut table = Table::new(&["RULE", "PREFIX", "RESOURCE", "USED", "HARD", "%", "STATE"]);
     for budget in &quotas.budgets {

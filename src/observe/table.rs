@@ -1,12 +1,6 @@
 //! Tables for terminals and spreadsheets.
 
-use std::{
-    borrow::Cow,
-    fmt,
-    io::{self, Write as _},
-    ops::ControlFlow,
-    process::ExitCode,
-};
+use std::{borrow::Cow, fmt};
 
 /// A table, printed with aligned columns or as CSV.
 #[derive(Debug)]
@@ -110,25 +104,6 @@ pub(crate) fn bytes(bytes: f64) -> String {
 /// Formats a rate or a count. Numbers below 100 have one digit after the point.
 pub(super) fn count(value: f64) -> String {
     if value < 100.0 && value.fract() != 0.0 { format!("{value:.1}") } else { format!("{value:.0}") }
-}
-
-/// Writes the whole output of a command to stdout.
-pub(super) fn print(text: &str) -> ExitCode {
-    if print_part(text).is_continue() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
-}
-
-/// Writes a part of an endless output. The command succeeds when the reader closes the pipe, and fails on other errors.
-pub(super) fn print_part(text: &str) -> ControlFlow<ExitCode> {
-    let mut out = io::stdout().lock();
-    match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
-        Ok(()) => ControlFlow::Continue(()),
-        Err(error) if error.kind() == io::ErrorKind::BrokenPipe => ControlFlow::Break(ExitCode::SUCCESS),
-        Err(error) => {
-            // The log may be on the same full disk.
-            let _ = writeln!(io::stderr(), "cannot write the output: {error}");
-            ControlFlow::Break(ExitCode::FAILURE)
-        }
-    }
 }
 
 #[cfg(test)]

@@ -7,9 +7,12 @@ use serde_json::Value;
 use super::{
     arguments::{Arguments, OutputFormat},
     request::{self, parse_json},
-    table::{Table, bytes, plain, print_part},
+    table::{Table, bytes, plain},
 };
-use crate::flags::Problem;
+use crate::{
+    flags::Problem,
+    report::{print_error, print_part},
+};
 
 /// `forebay tap`: prints a line for each request, until the gateway or the reader closes the connection.
 pub fn tap(args: &[String]) -> Result<ExitCode, Problem> {
@@ -30,7 +33,7 @@ pub fn tap(args: &[String]) -> Result<ExitCode, Problem> {
             OutputFormat::Json => line + "\n",
             OutputFormat::Table => format_event(&event) + "\n",
             OutputFormat::Csv if event["missed"].is_u64() => {
-                eprintln!("tap: {} requests were left out", event["missed"]);
+                print_error(&format!("tap: {} requests were left out\n", event["missed"]));
                 continue;
             }
             OutputFormat::Csv => csv_row(&event),
@@ -39,7 +42,7 @@ pub fn tap(args: &[String]) -> Result<ExitCode, Problem> {
             return Ok(code);
         }
     }
-    eprintln!("tap: the gateway has closed the connection");
+    print_error("tap: the gateway has closed the connection\n");
     Ok(ExitCode::SUCCESS)
 }
 

@@ -14,9 +14,12 @@ use serde_json::Value;
 use super::{
     arguments::{Arguments, GroupBy, OutputFormat, SortColumn},
     request::{self, parse_json},
-    table::{Table, bytes, count, print, print_part},
+    table::{Table, bytes, count},
 };
-use crate::flags::Problem;
+use crate::{
+    flags::Problem,
+    report::{print, print_part},
+};
 
 /// The refresh interval of the live view.
 const REDRAW: Duration = Duration::from_secs(1);

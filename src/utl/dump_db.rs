@@ -65,7 +65,7 @@ pub(super) fn run(args: &[String], out: Out<'_>) -> CommandResult {
             })?;
             let path = files::db_path(Path::new(path));
             Ok(buckets::scan_keys(&path, start, &mut |line| Ok(writeln!(out, "{line}")?), &mut |complaint| {
-                eprintln!("{complaint}");
+                crate::report::print_error(&format!("{complaint}\n"));
             })?)
         }
         ("hash", [path]) => {

@@ -177,11 +177,8 @@ pub fn verify_flags() -> Vec<Flag<VerifySettings>> {
 fn verify(args: &[String], shape: OutputFormat, out: Out<'_>) -> CommandResult {
     let mut settings = VerifySettings::default();
     let path = single_path("snapshot verify", read(&verify_flags(), &mut settings, args)?)?;
-    let scratch = match &settings.tmp_dir[..] {
-        "" => std::env::temp_dir(),
-        dir => PathBuf::from(dir),
-    };
-    let verified = verify::verify(&path, &scratch, settings.skip_hash_check)?;
+    let scratch = super::scratch::directory(&settings.tmp_dir)?;
+    let verified = verify::verify(&path, scratch.path(), settings.skip_hash_check)?;
     out.write_all(status::facts(&verified.status).print(shape).as_bytes())?;
     out.write_all(hashkv::facts(&verified.hash).print(shape).as_bytes())?;
     if shape == OutputFormat::Simple {

@@ -80,8 +80,7 @@ pub(super) fn run(args: &[String], shape: OutputFormat, out: Out<'_>) -> Command
     let path = match (&words[..], settings.live.endpoints.is_empty()) {
         ([path], true) => files::db_path(&PathBuf::from(path)),
         ([], false) => {
-            let dir = if settings.tmp_dir.is_empty() { std::env::temp_dir() } else { settings.tmp_dir.clone().into() };
-            scratch = tempfile::Builder::new().prefix("forebay-space-").tempdir_in(&dir)?;
+            scratch = super::scratch::directory(&settings.tmp_dir)?;
             let path = scratch.path().join("snapshot.db");
             settings.live.save(&path)?;
             path

@@ -6,6 +6,7 @@ mod client_certificates;
 mod defaults;
 mod endpoints;
 mod faulty_proxy;
+mod gateways;
 mod http1;
 mod json_streams;
 mod limits;

@@ -18,7 +18,9 @@ use super::{Error, KeyPair};
 /// The certificate is valid for `hosts` and for this number of years, for servers and for clients.
 pub fn self_signed(dir: &Path, hosts: &[String], years: u64) -> Result<KeyPair, Error> {
     let pair = KeyPair { certificate: dir.join("cert.pem"), key: dir.join("key.pem") };
-    if pair.certificate.exists() && pair.key.exists() {
+    // A full disk or a power loss leaves an empty file.
+    let is_written = |path: &Path| path.metadata().is_ok_and(|file| file.len() > 0);
+    if is_written(&pair.certificate) && is_written(&pair.key) {
         return Ok(pair);
     }
     let cannot_write = |path: &Path| {

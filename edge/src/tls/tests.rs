@@ -498,6 +498,9 @@ async fn a_self_signed_certificate_is_created_once_and_can_be_trusted_by_its_fil
     let fixtures = dir.path().join("fixtures").join("client");
     let hosts = ["localhost".to_owned(), "127.0.0.1".to_owned()];
     let pair = self_signed(&fixtures, &hosts, 1).unwrap();
+    // As a full disk leaves it.
+    fs::write(&pair.certificate, "").unwrap();
+    assert_eq!(self_signed(&fixtures, &hosts, 1).unwrap(), pair);
     let made = fs::read(&pair.certificate).unwrap();
     assert_eq!(self_signed(&fixtures, &hosts, 1).unwrap(), pair);
     assert_eq!(fs::read(&pair.certificate).unwrap(), made);

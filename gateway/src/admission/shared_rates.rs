@@ -7,12 +7,12 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use foldhash::HashMap;
-use forebay_policies::{Policy, Rule, Scope, Share, prefix, shares};
+use forebay_policies::{Policy, RateDemand, Rule, Scope, Share, prefix, shares, units::Rate};
 use forebay_proto::{
     KeyRange,
     etcdserverpb::{
-        LeaseGrantRequest, LeaseGrantResponse, PutRequest, RangeRequest, RequestOp, TxnRequest, TxnResponse,
-        request_op::Request, response_op::Response,
+        DeleteRangeRequest, DeleteRangeResponse, LeaseGrantRequest, LeaseGrantResponse, PutRequest, RangeRequest,
+        RequestOp, TxnRequest, TxnResponse, request_op::Request, response_op::Response,
     },
 };
 use tokio::time::{self, Instant, MissedTickBehavior};
@@ -25,6 +25,8 @@ use crate::{gateway_id::GatewayId, own_calls::gateway_client::GatewayClient};
 const EXCHANGE_INTERVAL: Duration = Duration::from_secs(3);
 /// How long a gateway counts after it last wrote its key.
 const TTL: Duration = Duration::from_secs(15);
+/// How long a gateway that stops tries to delete its key.
+const LEAVE_MAX: Duration = Duration::from_secs(1);
 /// The prefix of the keys. The name of the policy follows it.
 const GATEWAYS: &str = "forebay/gateways/";
 const WHOLE: u64 = Share::WHOLE.0 as u64;
@@ -42,7 +44,7 @@ impl Admission {
             rounds.tick().await;
             let active_policy = self.0.active_policy.load_full();
             let policy = &active_policy.policy;
-            if !policy.rules.iter().any(|rule| rule.scope == Scope::Cluster) {
+            if !has_shares(policy) {
                 continue;
             }
             let demands = demands(policy, &self.0.accounts.lock().take_demand());
@@ -70,6 +72,20 @@ impl Admission {
         }
     }
 
+    /// Deletes the gateway's key, so that the others divide its shares at their next exchange.
+    pub(crate) async fn give_up_shares(&self, gateway_client: &GatewayClient, id: GatewayId) {
+        let active_policy = self.0.active_policy.load_full();
+        if !has_shares(&active_policy.policy) {
+            return;
+        }
+        let key = format!("{}{id}", folder(&active_policy.policy)).into();
+        let delete = DeleteRangeRequest { key, ..DeleteRangeRequest::default() };
+        let deleted = gateway_client.unary::<DeleteRangeResponse>("/etcdserverpb.KV/DeleteRange", &delete, LEAVE_MAX);
+        if !matches!(time::timeout(LEAVE_MAX, deleted).await, Ok(Ok(_))) {
+            tracing::debug!("cannot give up this gateway's shares of limits; they end with its lease");
+        }
+    }
+
     fn take_shares(&self, policy: &Policy, share: impl Fn(&Rule) -> Share) {
         let mut accounts = self.0.accounts.lock();
         for rule in policy.rules.iter().filter(|rule| rule.scope == Scope::Cluster) {
@@ -78,15 +94,27 @@ impl Admission {
     }
 }
 
-fn demands(policy: &Policy, demand: &HashMap<u64, u64>) -> RuleDemands {
+fn has_shares(policy: &Policy) -> bool {
+    policy.rules.iter().any(|rule| rule.scope == Scope::Cluster)
+}
+
+/// The prefix of the keys of all gateways with this policy.
+fn folder(policy: &Policy) -> String {
+    format!("{GATEWAYS}{}/", policy.name)
+}
+
+/// Returns for each rule the part of its rate that was asked for. Of two rates, the scarcer one counts.
+fn demands(policy: &Policy, demand: &HashMap<u64, RateDemand>) -> RuleDemands {
     let cluster = policy.rules.iter().filter(|rule| rule.scope == Scope::Cluster);
     let demands = cluster.map(|rule| {
-        let demand = demand.get(&rule.key).copied().unwrap_or(0);
-        let requests = rule.total.requests.or(rule.limits.requests);
-        let rate = requests.or(rule.total.load).or(rule.limits.load);
-        let per_round =
-            rate.map_or(u64::MAX, |rate| rate.amount_per_second().saturating_mul(EXCHANGE_INTERVAL.as_secs()));
-        (rule.name.clone(), demand.saturating_mul(WHOLE) / per_round)
+        let part = |amount: u64, rate: Option<Rate>| {
+            let per_round = rate?.amount_per_second().saturating_mul(EXCHANGE_INTERVAL.as_secs());
+            Some(amount.saturating_mul(WHOLE) / per_round)
+        };
+        let demand = demand.get(&rule.key).copied().unwrap_or_default();
+        let requests = part(demand.requests, rule.total.requests.or(rule.limits.requests));
+        let load = part(demand.load, rule.total.load.or(rule.limits.load));
+        (rule.name.clone(), requests.max(load).unwrap_or(0))
     });
     demands.collect()
 }
@@ -112,7 +140,7 @@ async fn exchange(
         .unary::<LeaseGrantResponse>("/etcdserverpb.Lease/LeaseGrant", &grant, EXCHANGE_INTERVAL)
         .await?
         .id;
-    let folder = format!("{GATEWAYS}{}/", policy.name);
+    let folder = folder(policy);
     let value = serde_json::to_vec(demands).expect("numbers can be written as JSON").into();
     let put = PutRequest { key: format!("{folder}{id}").into(), value, lease, ..PutRequest::default() };
     let KeyRange::Range(key, range_end) = prefix::range(folder.as_bytes()) else {
@@ -138,6 +166,17 @@ async fn exchange(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_scarcer_rate_of_a_rule_decides_its_demand() {
+        let text = "apiVersion: forebay.dev/v1alpha1\nkind: TrafficPolicy\nspec:\n  flowRules:\n    \
+                    - {name: r, matchingPrecedence: 1, match: {}, priorityLevel: catch-all, scope: Cluster, \
+                    total: {requests: 100/s, load: 1M/s}}\n";
+        let policy = forebay_policies::file::load(text).expect("a policy").policy;
+        let key = policy.rules.iter().find(|rule| rule.name == "r").expect("it is there").key;
+        let part = |requests, load| demands(&policy, &HashMap::from_iter([(key, RateDemand { requests, load })]))["r"];
+        assert_eq!((part(150, 300_000), part(30, 1_500_000)), (WHOLE / 2, WHOLE / 2));
+    }
 
     #[test]
     fn all_gateways_compute_shares_that_sum_up() {

@@ -39,12 +39,13 @@ static READ_ONLY_TXN: Method = Method { effect: Effect::Read, ..METHODS[Rpc::Txn
 pub(crate) struct UpstreamCaller {
     upstream: Upstream,
     requires_leader: bool,
-    is_mirror: bool,
+    /// A metadata key that every call carries.
+    mark: Option<HeaderName>,
 }
 
 impl UpstreamCaller {
     pub(crate) fn new(upstream: Upstream) -> UpstreamCaller {
-        UpstreamCaller { upstream, requires_leader: false, is_mirror: false }
+        UpstreamCaller { upstream, requires_leader: false, mark: None }
     }
 
     /// Returns a caller that requires a leader, or not. A member without one refuses the calls of such a caller at
@@ -55,7 +56,12 @@ impl UpstreamCaller {
 
     /// Returns a caller whose calls carry the metadata [`MIRROR`].
     pub(crate) fn for_mirror(&self) -> UpstreamCaller {
-        UpstreamCaller { is_mirror: true, ..self.clone() }
+        self.with_mark(Some(MIRROR))
+    }
+
+    /// Returns a caller whose calls carry this metadata key.
+    pub(super) fn with_mark(&self, mark: Option<HeaderName>) -> UpstreamCaller {
+        UpstreamCaller { mark, ..self.clone() }
     }
 
     pub(crate) fn upstream(&self) -> &Upstream {
@@ -140,8 +146,8 @@ impl UpstreamCaller {
         if self.requires_leader {
             request.headers_mut().insert(grpc::HAS_LEADER, HeaderValue::from_static("true"));
         }
-        if self.is_mirror {
-            request.headers_mut().insert(MIRROR, HeaderValue::from_static("true"));
+        if let Some(mark) = &self.mark {
+            request.headers_mut().insert(mark, HeaderValue::from_static("true"));
         }
         let response = self.upstream.handle(Call::new(method, deadline, None, request)).await?;
         Ok(ResponseReader::with_limit(*response, MESSAGE_BYTES_MAX))

@@ -10,6 +10,7 @@ use forebay_proto::{
     Error,
     methods::{Method, Scope},
 };
+use http::HeaderName;
 use prost::Message;
 use tokio::sync::Mutex;
 use tonic::Status;
@@ -53,12 +54,29 @@ impl GatewayClient {
         request: &impl Message,
         timeout: Duration,
     ) -> Result<M, Status> {
-        decode(self.unary_bytes(path, grpc::encode(request), timeout).await?)
+        self.unary_with_mark(path, request, timeout, None).await
+    }
+
+    /// Like [`GatewayClient::unary`], with a metadata key for an upstream that is a gateway.
+    pub(crate) async fn unary_with_mark<M: Message + Default>(
+        &self,
+        path: &'static str,
+        request: &impl Message,
+        timeout: Duration,
+        mark: Option<HeaderName>,
+    ) -> Result<M, Status> {
+        decode(self.unary_bytes(path, grpc::encode(request), timeout, mark).await?)
     }
 
     /// The part of [`GatewayClient::unary`] that is compiled only once.
-    async fn unary_bytes(&self, path: &'static str, request: Bytes, timeout: Duration) -> Result<Bytes, Status> {
-        let caller = self.caller.with_leader_required(Method::find(path).scope == Scope::Cluster);
+    async fn unary_bytes(
+        &self,
+        path: &'static str,
+        request: Bytes,
+        timeout: Duration,
+        mark: Option<HeaderName>,
+    ) -> Result<Bytes, Status> {
+        let caller = self.caller.with_mark(mark).with_leader_required(Method::find(path).scope == Scope::Cluster);
         let wants_token = |status: &Status| needs_login(status) || status.message() == Error::UserEmpty.message();
         let mut logins = 0;
         loop {

@@ -267,7 +267,13 @@ fn a_rule_of_the_cluster_is_held_to_this_gateways_share() {
     assert_eq!((0..100).filter(|_| passes(now)).count(), 25, "a quarter of the burst");
     let second: usize = (1..=1_000).filter(|milli| passes(now + Duration::from_millis(*milli))).count();
     assert_eq!(second, 25, "and of the rate");
-    assert_eq!(accounts.take_demand().into_values().collect::<Vec<_>>(), [1_100], "refused or not");
+    assert_eq!(accounts.take_demand()[&rule.key].requests, 1_100, "refused or not");
+
+    let policy = crate::file::load(&text.replace("Enforce", "Shadow")).expect("a policy").policy;
+    let request = Request::new(&client, Rpc::Put);
+    let cost = Cost::predict(&request, None);
+    accounts.charge(now, &policy, &policy.classify(&request, &cost), &request, &cost, Duration::ZERO);
+    assert_eq!(accounts.take_demand()[&rule.key].requests, 1, "a Shadow rule needs the same share");
 }
 
 #[test]

@@ -41,7 +41,7 @@ impl Member {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
         let id = identity::member_id(&peer_urls, &now.to_string());
         let member = MemberRecord { id, peer_urls, is_learner, ..MemberRecord::default() };
-        self.may_add(is_learner)?;
+        self.wait_for_quorum(|| self.may_add(is_learner), deadline).await?;
         let kind = match is_learner {
             true => ConfChangeType::ConfChangeAddLearnerNode,
             false => ConfChangeType::ConfChangeAddNode,
@@ -52,7 +52,7 @@ impl Member {
 
     /// Removes a member permanently.
     pub(crate) async fn remove_member(&self, id: u64, deadline: Deadline) -> Result<(), Status> {
-        self.may_remove(id)?;
+        self.wait_for_quorum(|| self.may_remove(id), deadline).await?;
         self.configure(ConfChangeType::ConfChangeRemoveNode, id, None, deadline).await
     }
 
@@ -69,6 +69,7 @@ impl Member {
             // Raft would take the change for one that was cancelled.
             return Err(Error::MemberNotFound.into());
         }
+        self.wait_for_quorum(|| Ok(()), deadline).await?;
         // etcd before 3.5.31 replaces the member's whole record, so a learner must stay marked as one.
         let is_learner = self.0.cluster.current().members.iter().any(|member| member.id == id && member.is_learner);
         let member = MemberRecord { id, peer_urls, is_learner, ..MemberRecord::default() };
@@ -163,6 +164,15 @@ impl Member {
         }
     }
 
+    /// Waits until a leader has committed an entry, because raft drops a membership change before that.
+    ///
+    /// `check` runs before and after the wait, because members may fail or come back meanwhile.
+    async fn wait_for_quorum(&self, check: impl Fn() -> Result<(), Status>, deadline: Deadline) -> Result<(), Status> {
+        check()?;
+        self.linearize(deadline).await?;
+        check()
+    }
+
     /// Proposes a membership change and waits until it is applied.
     async fn configure(
         &self,
@@ -171,8 +181,6 @@ impl Member {
         context: Option<String>,
         deadline: Deadline,
     ) -> Result<(), Status> {
-        // Raft drops a change that comes during an election, or before a new leader has committed an entry.
-        self.linearize(deadline).await?;
         let request = self.next_request_id();
         let change = ConfChange {
             id: Some(request),

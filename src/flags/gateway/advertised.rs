@@ -44,7 +44,9 @@ pub(super) fn registration(s: &GatewaySettings, own_urls: &[Url]) -> Result<Opti
         ("", [first, ..]) => first.as_str().trim_start_matches("https://").trim_start_matches("http://").to_owned(),
         (address, _) => address.to_owned(),
     };
-    let scheme = if s.listen_client_urls.iter().any(Url::is_tls) { "https" } else { "http" };
+    // A proxy in front of the gateway may add TLS, or remove it.
+    let is_tls = own_urls.first().map_or_else(|| s.listen_client_urls.iter().any(Url::is_tls), Url::is_tls);
+    let scheme = if is_tls { "https" } else { "http" };
     let prefix = format!("{}{}", s.namespace, s.resolver_prefix);
     Ok(Some(Registration { prefix, address, scheme, ttl: time::Duration::from_secs(ttl) }))
 }
@@ -80,6 +82,13 @@ mod tests {
         let off =
             GatewaySettings { member_list: "members".to_owned(), ..settings("http://10.0.0.1:2379", "http://front:1") };
         assert_eq!(own_urls(&off), []);
+    }
+
+    #[test]
+    fn a_registration_has_the_scheme_of_the_advertised_url() {
+        let s = settings("http://10.0.0.1:2379", "https://front:1");
+        let s = GatewaySettings { resolver_prefix: "proxies".to_owned(), resolver_ttl: 60, ..s };
+        assert_eq!(registration(&s, &own_urls(&s)).expect("accepted").expect("wanted").scheme, "https");
     }
 
     #[test]

@@ -62,6 +62,9 @@ const REOPEN_PAUSE: Duration = Duration::from_millis(20);
 const REOPEN_PAUSE_MAX: Duration = Duration::from_secs(1);
 /// Pause between two steps that remove versions below the window.
 const TRIM_PAUSE: Duration = Duration::from_millis(2);
+/// Pause before the first such step with a file. A watcher may still be reading the previous values of a large delete
+/// from there, and its stream would end.
+const TRIM_DELAY_WITH_FILE: Duration = Duration::from_secs(60);
 /// Label in metrics for a stream that counted as dead.
 const STALLED: &str = "stalled";
 /// Label in metrics for a stream that the gateway's token did not allow.
@@ -199,7 +202,10 @@ impl WatchTail<'_> {
         self.last_event_at = opened;
         let mut progress_requested = false;
         let mut buffered = 0;
+        let trim_delay = if self.file.is_some() { TRIM_DELAY_WITH_FILE } else { TRIM_PAUSE };
+        let mut trim_at = None;
         loop {
+            trim_at = self.mirror.needs_trim().then(|| trim_at.unwrap_or_else(|| Instant::now() + trim_delay));
             let wants_progress = protocol.is_parking() || self.behind.is_some();
             if wants_progress && !progress_requested && !self.ranges.is_all() {
                 progress_requested = request_progress(&requests);
@@ -259,8 +265,9 @@ impl WatchTail<'_> {
                     self.last_event_at = Instant::now();
                     if buffered > 0 && buffered != before { Ok(()) } else { Err(StreamEnd::Reopen(STALLED)) }
                 }
-                () = time::sleep(TRIM_PAUSE), if self.mirror.needs_trim() => {
+                () = time::sleep_until(trim_at.unwrap_or(opened)), if trim_at.is_some() => {
                     self.mirror.trim();
+                    trim_at = Some(Instant::now() + TRIM_PAUSE);
                     Ok(())
                 }
                 () = time::sleep_until(late_at), if self.due.is_some() => Err(FeedError::Late.into()),

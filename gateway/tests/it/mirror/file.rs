@@ -175,3 +175,19 @@ async fn a_watcher_is_cancelled_if_its_message_does_not_fit_into_the_process() {
     let response = with_previous.next().await;
     assert!(response.canceled && response.cancel_reason.contains("memory"), "{}", response.cancel_reason);
 }
+
+#[tokio::test]
+async fn a_slow_watcher_gets_all_previous_values_of_a_change_that_has_left_the_window() {
+    let (setup, _dir) = filled().await;
+    let mut stream = setup.watch(None).await;
+    stream.create(pb::WatchCreateRequest { prev_kv: true, fragment: true, ..all_from(0) }).await;
+    setup.etcd.put_all((0..KEYS).map(key), "small");
+    let mut events = stream.next().await.events.len();
+    assert!(events < KEYS / 2);
+    setup.put("a", "later").await;
+    // The file is written in this time.
+    sleep(Duration::from_secs(2)).await;
+    while events < KEYS {
+        events += stream.next().await.events.iter().filter(|event| event.prev_kv.is_some()).count();
+    }
+}

@@ -1,0 +1,65 @@
+//! Tests several gateways in front of one member, while one of them stops.
+
+use std::time::{Duration, Instant};
+
+use crate::role::{Role, forebay};
+
+const POLICY: &str = "
+apiVersion: forebay.dev/v1alpha1
+kind: TrafficPolicy
+metadata: {name: shared}
+spec:
+  flowRules:
+    - {name: all, matchingPrecedence: 1, match: {}, priorityLevel: catch-all, scope: Cluster, total: {requests: 999/s}}
+";
+
+async fn wait_until(what: &str, is_reached: impl Fn() -> bool) {
+    let began = Instant::now();
+    while !is_reached() {
+        assert!(began.elapsed() < Duration::from_secs(60), "{what}");
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+}
+
+#[tokio::test]
+async fn a_gateway_that_stops_leaves_its_shares_and_its_address_to_the_others() {
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::write(dir.path().join("policy.yaml"), POLICY).unwrap();
+    let member = Role::member(dir.path(), &dir.path().join("data"), "http", &[]);
+    let endpoints = format!("--endpoints=127.0.0.1:{}", member.port);
+    let keys = |prefix: &str| {
+        let listed = forebay(dir.path(), &format!("ctl {endpoints} get --prefix --keys-only {prefix}")).unwrap();
+        listed.split_whitespace().count()
+    };
+    let flags =
+        "--policy=policy.yaml --advertise-client-urls=http://balancer:1 --resolver-prefix=all --resolver-ttl=600";
+    let flags: Vec<String> = flags.split(' ').chain([&endpoints[..]]).map(str::to_owned).collect();
+    let mut gateways = Vec::new();
+    for name in ["first", "second"] {
+        let mut gateway = Role::spawn(dir.path(), name, "gateway", "http", &flags);
+        gateway.ready();
+        wait_until("it registers", || gateway.log_text().contains("registered session")).await;
+        gateways.push(gateway);
+    }
+    wait_until("both have shares", || keys("forebay/gateways/") == 2).await;
+
+    gateways[1].end(1).await;
+    // Without a delete, the key would stay for at least twelve seconds.
+    assert_eq!(keys("forebay/gateways/"), 1);
+    wait_until("the first registers the address again", || keys("all/") == 1).await;
+}
+
+#[tokio::test]
+async fn a_gateway_does_not_take_the_gateways_behind_it_for_a_single_member() {
+    let dir = tempfile::tempdir().unwrap();
+    let member = Role::member(dir.path(), &dir.path().join("data"), "http", &[]);
+    let start = |name, upstream: &Role| {
+        let flags = [format!("--endpoints=127.0.0.1:{}", upstream.port)];
+        let mut gateway = Role::spawn(dir.path(), name, "gateway", "http", &flags);
+        gateway.ready();
+        gateway
+    };
+    let back = start("back", &member);
+    let front = start("front", &back);
+    wait_until("it keeps its endpoints", || front.log_text().contains("does not follow the member list")).await;
+}
