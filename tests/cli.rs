@@ -236,7 +236,14 @@ fn a_signal_removes_the_temporary_copy_of_a_database() {
     let flags =
         [format!("--endpoints={}", silent.local_addr().unwrap()), format!("--tmp-dir={}", dir.path().display())];
     let mut child = Command::new(env!("CARGO_BIN_EXE_forebay")).args(["utl", "space"]).args(flags).spawn().unwrap();
-    let _connection = silent.accept().unwrap();
+    silent.set_nonblocking(true).unwrap();
+    let _connection = loop {
+        assert_eq!(child.try_wait().unwrap(), None);
+        match silent.accept() {
+            Ok(connection) => break connection,
+            Err(_) => std::thread::sleep(std::time::Duration::from_millis(5)),
+        }
+    };
     assert_eq!(dir.path().read_dir().unwrap().count(), 1);
     rustix::process::kill_process(rustix::process::Pid::from_child(&child), rustix::process::Signal::TERM).unwrap();
     assert_eq!(child.wait().unwrap().code(), None);

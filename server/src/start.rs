@@ -20,7 +20,7 @@ use forebay_keyspace::watch::Hub;
 use forebay_proto::raftpb::ConfState;
 use forebay_services::{db_values::DbValues, watch::WatchService};
 use forebay_storage::{
-    data_dir::{LockedDataDir, is_member_dir},
+    data_dir::{LockedDataDir, UnfinishedMarker, is_member_dir},
     db::{self, Db},
     disk::{self, Disk, OsDisk},
     failpoint,
@@ -319,6 +319,10 @@ fn open_files(config: &Config, memory: &MemoryLimit, disk: Arc<dyn Disk>) -> Res
         return Err(StartError::MemberDir(config.data_dir.clone()));
     }
     let dir = LockedDataDir::lock(disk.clone(), &config.snap_path().join("db"), &config.wal_path())?;
+    let marker = UnfinishedMarker(&config.data_dir).path();
+    if marker.exists() {
+        return Err(StartError::Unfinished(marker));
+    }
     let unused = config.default_wal_path();
     if config.wal_dir.as_deref().and_then(wal::written_at).is_some_and(|own| wal::written_at(&unused) > Some(own)) {
         return Err(StartError::NewerLog { log: config.wal_path(), unused });

@@ -309,6 +309,7 @@ mod tests {
         assert_eq!(mode(&path), 0o600);
         fs::set_permissions(&path, PermissionsExt::from_mode(0o640)).unwrap();
         log.rotate().unwrap();
+        let _not_tidied = log.tidying.lock().unwrap();
         compress(&backups(&path).unwrap()[0].1).unwrap();
         assert_eq!([mode(&path), mode(&backups(&path).unwrap()[0].1)], [0o640; 2]);
     }

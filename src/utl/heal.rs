@@ -110,7 +110,13 @@ pub(super) fn run(args: &[String], out: Out<'_>) -> CommandResult {
     let locked = files.lock(settings.timeout.to_std())?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let new = runtime.block_on(replace(&settings, old, logged, out))?;
-    let aside = files.begin_anew(locked, new)?;
+    let aside = files.begin_anew(locked, new).map_err(|error| {
+        let urls = "--initial-advertise-peer-urls=URLS";
+        let hint = format!(
+            "the cluster has replaced the member already. Run this command again, with --member={old:x} {urls}"
+        );
+        Failure::Failed(Problem::new(error.to_string()).hint(hint))
+    })?;
     let aside: Vec<_> = aside.iter().map(|path| path.display().to_string()).collect();
     let kept = if aside.is_empty() { String::new() } else { format!("; the old files are in {}", aside.join(" and ")) };
     writeln!(

@@ -7,7 +7,7 @@
 //! ours and etcd's.
 
 use std::{
-    io, mem,
+    fs, io, mem,
     path::{Path, PathBuf},
     sync::Arc,
 };
@@ -15,7 +15,7 @@ use std::{
 use parking_lot::Mutex;
 
 use crate::{
-    disk::{Disk, DiskFile},
+    disk::{Disk, DiskFile, OsDisk},
     wal::{self, Segment, SegmentName, WalError},
 };
 
@@ -23,6 +23,31 @@ use crate::{
 #[must_use]
 pub fn is_member_dir(dir: &Path) -> bool {
     dir.join("snap/db").is_file() && !dir.join("member").exists()
+}
+
+/// A file in a data directory while a tool replaces its content. A member does not start on such a directory, because
+/// it would take the incomplete files for those of a new cluster.
+#[derive(Debug)]
+pub struct UnfinishedMarker<'a>(pub &'a Path);
+
+impl UnfinishedMarker<'_> {
+    /// The path of the file.
+    #[must_use]
+    pub fn path(&self) -> PathBuf {
+        self.0.join("forebay-unfinished")
+    }
+
+    /// Creates the file durably. It is empty, so that it fits on a full disk.
+    pub fn set(&self) -> io::Result<()> {
+        fs::File::create(self.path())?;
+        OsDisk.sync_dir(self.0)
+    }
+
+    /// Removes the file durably.
+    pub fn clear(&self) -> io::Result<()> {
+        fs::remove_file(self.path())?;
+        OsDisk.sync_dir(self.0)
+    }
 }
 
 /// A data directory that this process has locked.

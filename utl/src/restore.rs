@@ -17,7 +17,7 @@ use forebay_proto::{
     walpb,
 };
 use forebay_storage::{
-    data_dir::LockedDataDir,
+    data_dir::{LockedDataDir, UnfinishedMarker},
     db::{Db, Options},
     disk::{OsDisk, create_dir_all_durably},
     identity,
@@ -95,10 +95,14 @@ impl Restore {
         create_dir_all_durably(&OsDisk, &snap_dir).context("create", &snap_dir)?;
         let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path).context("create", &path)?;
         let lock = || LockedDataDir::lock(Arc::new(OsDisk), &path, &wal_dir);
-        let restored = self.write(&cluster, lock()?, file).and_then(|restored| {
+        let marker = UnfinishedMarker(&data_dir);
+        let marked = marker.set().context("create", &marker.path());
+        let locked = lock()?;
+        let restored = marked.and_then(|()| self.write(&cluster, locked, file)).and_then(|restored| {
             for (path, parent) in &made {
                 Ownership::in_dir(parent).and_then(|owner| owner.give(path)).context("change the owner of", path)?;
             }
+            marker.clear().context("remove", &marker.path())?;
             Ok(restored)
         });
         if restored.is_err()
@@ -107,6 +111,7 @@ impl Restore {
             // Report the first error, not those of the removal.
             let _ = fs::remove_dir_all(&wal_dir);
             let _ = fs::remove_dir_all(if existed { &member } else { &data_dir });
+            let _ = marker.clear();
         }
         restored
     }

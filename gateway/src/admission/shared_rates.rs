@@ -112,8 +112,9 @@ fn demands(policy: &Policy, demand: &HashMap<u64, RateDemand>) -> RuleDemands {
             Some(amount.saturating_mul(WHOLE) / per_round)
         };
         let demand = demand.get(&rule.key).copied().unwrap_or_default();
-        let requests = part(demand.requests, rule.total.requests.or(rule.limits.requests));
-        let load = part(demand.load, rule.total.load.or(rule.limits.load));
+        // The demand is that of all flows, so it says little about a rate for each flow.
+        let rates = if rule.total.requests.or(rule.total.load).is_some() { &rule.total } else { &rule.limits };
+        let (requests, load) = (part(demand.requests, rates.requests), part(demand.load, rates.load));
         (rule.name.clone(), requests.max(load).unwrap_or(0))
     });
     demands.collect()
@@ -172,10 +173,14 @@ mod tests {
         let text = "apiVersion: forebay.dev/v1alpha1\nkind: TrafficPolicy\nspec:\n  flowRules:\n    \
                     - {name: r, matchingPrecedence: 1, match: {}, priorityLevel: catch-all, scope: Cluster, \
                     total: {requests: 100/s, load: 1M/s}}\n";
-        let policy = forebay_policies::file::load(text).expect("a policy").policy;
-        let key = policy.rules.iter().find(|rule| rule.name == "r").expect("it is there").key;
-        let part = |requests, load| demands(&policy, &HashMap::from_iter([(key, RateDemand { requests, load })]))["r"];
-        assert_eq!((part(150, 300_000), part(30, 1_500_000)), (WHOLE / 2, WHOLE / 2));
+        let part = |text: &str, requests, load| {
+            let policy = forebay_policies::file::load(text).expect("a policy").policy;
+            let key = policy.rules.iter().find(|rule| rule.name == "r").expect("it is there").key;
+            demands(&policy, &HashMap::from_iter([(key, RateDemand { requests, load })]))["r"]
+        };
+        assert_eq!((part(text, 150, 300_000), part(text, 30, 1_500_000)), (WHOLE / 2, WHOLE / 2));
+        let for_each_flow = text.replace(", load:", "}, limits: {load:");
+        assert_eq!(part(&for_each_flow, 30, 1_500_000), WHOLE / 10);
     }
 
     #[test]

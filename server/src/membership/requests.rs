@@ -88,7 +88,7 @@ impl Member {
     ) -> Result<(), Status> {
         let answer = loop {
             if let Some(progress) = self.progress().await? {
-                self.may_promote(id, &progress)?;
+                self.wait_for_quorum(|| self.may_promote(id, &progress), deadline).await?;
                 let member = member_json(&MemberRecord { id, ..MemberRecord::default() });
                 let context = format!("{},\"isPromote\":true}}", member.trim_end_matches('}'));
                 return self.configure(ConfChangeType::ConfChangeAddNode, id, Some(context), deadline).await;

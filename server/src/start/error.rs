@@ -82,6 +82,12 @@ pub enum StartError {
         /// The db file.
         db: PathBuf,
     },
+    /// A tool has left this marker, so the data directory is incomplete.
+    #[error(
+        "{0} exists, so a restore or heal of this directory did not finish. Repeat it; a restore needs an empty \
+         directory. If you have replaced the data in another way, delete that file"
+    )]
+    Unfinished(PathBuf),
     /// The data directory has a newer log than `--wal-dir`. A restore without that flag leaves this.
     #[error(
         "{unused} has a newer log than --wal-dir {log}. If a restore wrote it, move the old log away, and the new one to \

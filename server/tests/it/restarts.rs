@@ -467,6 +467,17 @@ async fn a_member_does_not_use_an_old_log_if_its_data_directory_has_a_newer_one(
 }
 
 #[tokio::test]
+async fn a_member_does_not_start_on_the_directory_of_an_unfinished_restore() {
+    let dir = Arc::new(new_dir());
+    let start =
+        async || Node::try_on_disk(dir.clone(), Arc::new(OsDisk), |config| config.data_dir = dir.path().into()).await;
+    forebay_storage::data_dir::UnfinishedMarker(dir.path()).set().unwrap();
+    let error = start().await.err().expect("the directory is refused").to_string();
+    assert!(error.contains("did not finish"), "{error}");
+    assert!(!dir.path().join("member").exists());
+}
+
+#[tokio::test]
 async fn a_single_member_without_its_log_starts_only_by_force_and_then_with_any_id() {
     let dir = Arc::new(new_dir());
     let start = async |force_new_cluster: bool, token: &str| {

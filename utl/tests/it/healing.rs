@@ -3,6 +3,7 @@
 
 use std::{fs, time::Duration};
 
+use forebay_storage::data_dir::UnfinishedMarker;
 use forebay_utl::{
     check,
     files::{db_path, wal_dir},
@@ -39,6 +40,22 @@ fn a_damaged_member_is_replaced_by_an_empty_one() {
     let checks = check::check(&old.data_dir, None, WAIT);
     let log = checks.iter().find(|check| check.what == "log").unwrap().found.as_ref().unwrap();
     assert!(log.starts_with("member beef of cluster ") && log.contains(" 0 entries up to index 0"), "{log}");
+}
+
+#[test]
+fn a_heal_that_fails_leaves_a_marker_until_it_is_repeated() {
+    let dir = tempfile::tempdir().unwrap();
+    let old = restore(&snapshot(dir.path(), &[]));
+    old.run().unwrap();
+    let (marker, new) = (UnfinishedMarker(&old.data_dir).path(), Identity { member_id: 1, cluster_id: 2 });
+    assert!(!marker.exists());
+    let files = Files { data_dir: old.data_dir.clone(), wal_dir: None };
+    let below_a_file = Files { wal_dir: Some(old.snapshot.join("log")), ..files.clone() };
+    below_a_file.begin_anew(files.lock(WAIT).unwrap(), new).unwrap_err();
+    assert!(marker.exists());
+    assert!(files.damage(WAIT).unwrap().unwrap().to_string().contains("did not finish"));
+    files.begin_anew(files.lock(WAIT).unwrap(), new).unwrap();
+    assert!(!marker.exists());
 }
 
 #[test]

@@ -8,7 +8,11 @@ use std::{
     time::Duration,
 };
 
-use forebay_storage::{data_dir::LockedDataDir, disk::OsDisk, schema};
+use forebay_storage::{
+    data_dir::{LockedDataDir, UnfinishedMarker},
+    disk::OsDisk,
+    schema,
+};
 use forebay_utl::{
     check,
     files::{db_path, must_not_be_a_members, open_member, open_read_only},
@@ -231,4 +235,25 @@ fn a_log_elsewhere_is_locked_and_read_too() {
     }
     drop(locked);
     migrate::migrate(&restore.data_dir, Some(&elsewhere), (3, 6), false, soon).unwrap();
+}
+
+#[test]
+fn a_restore_marks_its_directory_before_it_reads_the_snapshot() {
+    let dir = tempfile::tempdir().unwrap();
+    // Opening a pipe waits for its other end.
+    let pipe = dir.path().join("pipe");
+    rustix::fs::mkfifoat(rustix::fs::CWD, &pipe, rustix::fs::Mode::RWXU).unwrap();
+    let restore = restore(&pipe);
+    fs::create_dir(&restore.data_dir).unwrap();
+    let marker = UnfinishedMarker(&restore.data_dir).path();
+    let was_marked = thread::scope(|scope| {
+        let restoring = scope.spawn(|| restore.run());
+        let writer = fs::File::options().write(true).open(&pipe).unwrap();
+        let was_marked = marker.exists();
+        drop(writer);
+        restoring.join().unwrap().unwrap_err();
+        was_marked
+    });
+    assert!(was_marked);
+    assert_eq!(fs::read_dir(&restore.data_dir).unwrap().count(), 0);
 }
