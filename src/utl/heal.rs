@@ -184,7 +184,7 @@ async fn replace(
                 );
             }
             let add = MemberAddRequest { peer_ur_ls: member.peer_ur_ls.clone(), is_learner: member.is_learner };
-            writeln!(out, "replacing member {old:x}; if this is interrupted, {}", how_to_resume(&add))?;
+            writeln!(out, "replacing member {old:x}; if this is interrupted, {}", how_to_resume(old, &add))?;
             out.flush()?;
             let remove = async || cluster.member_remove(session.request(MemberRemoveRequest { id: old })).await;
             match retry_while_unavailable(remove).await {
@@ -227,14 +227,17 @@ async fn replace(
         added => added,
     };
     let added = retry_while_unavailable(add_member).await;
-    let added = added.with_context(|| format!("member add; {}", how_to_resume(&add)))?;
+    let added = added.with_context(|| format!("member add; {}", how_to_resume(old, &add)))?;
     let member_id = added.into_inner().member.context("the response contains no member")?.id;
     Ok(Identity { member_id, cluster_id })
 }
 
-fn how_to_resume(add: &MemberAddRequest) -> String {
+fn how_to_resume(old: u64, add: &MemberAddRequest) -> String {
     let learner = if add.is_learner { " --learner" } else { "" };
-    format!("run this command again, with --initial-advertise-peer-urls={}{learner}", add.peer_ur_ls.join(","))
+    format!(
+        "run this command again, with --member={old:x} --initial-advertise-peer-urls={}{learner}",
+        add.peer_ur_ls.join(",")
+    )
 }
 
 const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
