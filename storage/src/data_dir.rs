@@ -39,8 +39,10 @@ impl UnfinishedMarker<'_> {
 
     /// Creates the file durably. It is empty, so that it fits on a full disk.
     pub fn set(&self) -> io::Result<()> {
-        fs::File::create(self.path())?;
-        OsDisk.sync_dir(self.0)
+        match fs::File::create_new(self.path()) {
+            Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
+            _ => OsDisk.sync_dir(self.0),
+        }
     }
 
     /// Removes the file durably.

@@ -13,6 +13,7 @@ use forebay_proto::{
     raftpb::{ConfChange, EntryType, HardState},
 };
 use forebay_storage::{
+    data_dir::UnfinishedMarker,
     db::{Db, ReadTxn},
     disk::OsDisk,
     schema::{self, BUCKETS, KEY, RevisionKey},
@@ -51,6 +52,9 @@ pub fn check(path: &Path, wal_dir: Option<&Path>, wait: Duration) -> Vec<Check> 
     let db_path = files::db_path(path);
     if !path.is_dir() {
         look("digest", digest(path));
+    }
+    if UnfinishedMarker(path).path().exists() {
+        look("marker", Err(Error::refused("a restore or heal of this directory did not finish")));
     }
     let (mut applied, mut membership) = (None, Membership::default());
     match files::open_read_only(&db_path, wait) {

@@ -78,9 +78,7 @@ impl Files {
         }
         let wrong = check::check(&self.data_dir, Some(&self.wal_dir()), wait).into_iter().filter_map(|c| c.found.err());
         let (unseen, damage): (Vec<_>, Vec<_>) = wrong.partition(is_no_damage);
-        let is_unfinished = UnfinishedMarker(&self.data_dir).path().exists();
-        let unfinished = is_unfinished.then(|| Error::refused("an earlier heal or restore did not finish"));
-        unseen.into_iter().next().map_or_else(|| Ok(unfinished.into_iter().chain(damage).next()), Err)
+        unseen.into_iter().next().map_or_else(|| Ok(damage.into_iter().next()), Err)
     }
 
     /// Reads the IDs of the member from its log. Returns `None` if no segment's metadata can be read.
@@ -159,7 +157,11 @@ impl Files {
         let member_dir = behind_link(&self.data_dir.join("member"));
         let target = Files { data_dir: self.data_dir.clone(), wal_dir: self.wal_dir.as_ref().map(behind_link) };
         let marker = UnfinishedMarker(&self.data_dir);
-        marker.set().context("create", &marker.path())?;
+        // If `member` is a link, the user may be allowed to write only behind it.
+        let can_mark = access(&self.data_dir, Access::WRITE_OK).is_ok();
+        if can_mark {
+            marker.set().context("create", &marker.path())?;
+        }
         for path in [Some(member_dir.clone()), target.wal_dir.clone()].into_iter().flatten() {
             if path.exists() {
                 let aside = free_name(&path);
@@ -185,7 +187,9 @@ impl Files {
         for path in [member_dir, target.wal_dir()] {
             owner.give(&path).context("change the owner of", &path)?;
         }
-        marker.clear().context("remove", &marker.path())?;
+        if can_mark {
+            marker.clear().context("remove", &marker.path())?;
+        }
         drop(locked);
         Ok(set_aside)
     }
