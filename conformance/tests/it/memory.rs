@@ -230,8 +230,20 @@ async fn keys_beyond_the_memory_limit_and_a_limit_below_the_keys_are_refused() -
         let in_parts = TxnRequest { success: (0..20_000).step_by(2000).map(part).collect(), ..Default::default() };
         let inner = RequestOp { request: Some(request_op::Request::RequestTxn(in_parts.clone())) };
         let nested = TxnRequest { success: vec![inner], ..Default::default() };
-        let whole = kv.delete_range(all).await.map(drop);
-        for result in [whole, kv.txn(in_parts).await.map(drop), kv.txn(nested).await.map(drop)] {
+        for txn in [None, Some(in_parts), Some(nested)] {
+            let began = Instant::now();
+            let result = loop {
+                let result = match txn.clone() {
+                    None => kv.delete_range(all.clone()).await.map(drop),
+                    Some(txn) => kv.txn(txn).await.map(drop),
+                };
+                // Just after its start, the process may be at its limit for a moment.
+                let is_busy = result.as_ref().is_err_and(|status| status.message() == Error::TooManyRequests.message());
+                if !is_busy || began.elapsed() > Duration::from_secs(5) {
+                    break result;
+                }
+                tokio::time::sleep(Duration::from_millis(100)).await;
+            };
             let refusal = result.expect_err("the tombstones would double the keys");
             assert!(refusal.message().contains("delete a tenth of the keys at a time"), "{refusal}");
         }

@@ -160,8 +160,8 @@ impl Reclaimer {
         }
     }
 
-    /// Calls [`finished_compaction`]. It does not wait long, because a throttled apply holds the lock while it waits for
-    /// this thread.
+    /// Calls [`finished_compaction`]. It does not wait long, because a throttled apply holds the lock while it waits
+    /// for this thread.
     fn finished_compaction(&self) -> Option<i64> {
         let keyspace = self.keyspace.upgrade()?;
         let keyspace = keyspace.try_lock_for(Duration::from_millis(2))?;
