@@ -152,7 +152,7 @@ impl Share {
     pub const WHOLE: Share = Share(1_000_000);
 }
 
-/// What clients have asked of a rule's rates, whether it was refused or not.
+/// The demand on a rule's rates, including refused requests.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RateDemand {
     pub requests: u64,

@@ -50,6 +50,6 @@ pub(super) fn print_greeting(config: &ServerConfig) {
          \nCtrl-C stops it.\n",
         config.member.data_dir.display()
     );
-    // Nobody may read stdout. A full pipe must not keep the caller from handling signals.
+    // The write has its own thread, because a full pipe must not keep the caller from handling signals.
     std::thread::spawn(move || io::stdout().lock().write_all(text.as_bytes()));
 }

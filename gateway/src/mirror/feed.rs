@@ -86,7 +86,7 @@ const ORPHANED_MAX: Duration = Duration::from_secs(5);
 /// How long streams may take to tell their clients that the watchers are compacted.
 const PURGE_GRACE: Duration = Duration::from_millis(500);
 
-/// Which keys are mirrored, and why.
+/// The keys that are mirrored, and the reason.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum MirrorScope {
     All,
