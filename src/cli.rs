@@ -19,7 +19,9 @@ use crate::{
     flags::{Environment, Problem, etcd, forward, gateway, go::quote, server, up},
     help, manual, observe, openapi, policy,
     report::{print, print_problems, print_report},
-    roles, suggest, utl, version,
+    roles,
+    signals::{self, ProcessKind},
+    suggest, utl, version,
 };
 
 /// Runs the command line.
@@ -28,6 +30,10 @@ pub fn run(arguments: &[String], env: &Environment) -> ExitCode {
     // `ctl` reads the raw bytes itself, but passes text to `utl`.
     if !matches!(command, Ok(Command::Ctl(..))) && refuses_raw_bytes() {
         return ExitCode::from(2);
+    }
+    if !command.as_ref().is_ok_and(Command::is_role) {
+        // The command works without these handlers, except that a container's first process ignores signals.
+        let _ = signals::end_while_starting(ProcessKind::Command);
     }
     match command {
         Ok(Command::Up(args)) => start(&UP, up::load(args, env, server::default_host()), |c| &c.log, roles::up),

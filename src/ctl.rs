@@ -13,7 +13,7 @@ use forebay_server::peer::without_ipv4_brackets;
 use crate::{
     discovery::Discovery,
     flags::{Environment, tls, url::Url},
-    version,
+    signals, version,
 };
 
 /// Runs etcdctl with the last arguments of this process's command line.
@@ -28,6 +28,7 @@ pub fn run(program: &str, words: &[String], environment: &Environment, utl: RunU
         discover,
         check_urls,
         utl,
+        take_over_signals: signals::take_over,
     };
     forebay_ctl::run(words, environment, host)
 }

@@ -1,7 +1,7 @@
 //! Waits for signals that stop the process, and ends the process by the same signal.
 
 use std::{
-    io,
+    fs, io,
     sync::{
         Arc, LazyLock,
         atomic::{AtomicBool, Ordering},
@@ -72,13 +72,18 @@ pub fn end_while_starting(kind: ProcessKind) -> io::Result<()> {
     if std::process::id() == 1 { [signal::SIGINT, signal::SIGTERM].into_iter().try_for_each(end) } else { Ok(()) }
 }
 
+/// Ends the effect of [`end_while_starting`], because the process now handles the signals itself.
+pub fn take_over() {
+    IS_STARTING.store(false, Ordering::SeqCst);
+}
+
 /// Waits for SIGINT or SIGTERM. After the first signal, a second one ends the process at once. The process also ends at
 /// once if it still runs after `at_most`.
 ///
 /// The signals have a thread of their own, because the tasks that delay the shutdown may block all other threads.
 pub async fn stop(kind: ProcessKind, at_most: Option<Duration>) -> io::Result<StopSignal> {
     let mut signals = Signals::new([signal::SIGINT, signal::SIGTERM])?;
-    IS_STARTING.store(false, Ordering::SeqCst);
+    take_over();
     let (sender, receiver) = oneshot::channel();
     thread::Builder::new().name("signals".to_owned()).spawn(move || {
         let mut stops = signals.forever().map(StopSignal::of);
@@ -99,17 +104,28 @@ pub async fn stop(kind: ProcessKind, at_most: Option<Duration>) -> io::Result<St
     receiver.await.map_err(io::Error::other)
 }
 
-/// Runs `clean_up` before SIGINT or SIGTERM ends the process. It is for commands that do not wait for [`stop`].
+/// Runs `clean_up` before SIGINT, SIGTERM or SIGHUP ends the process. It is for commands that do not wait for [`stop`].
 pub fn clean_up_at_stop(clean_up: impl FnOnce() + Send + 'static) -> io::Result<()> {
     let mut signals = Signals::new([signal::SIGINT, signal::SIGTERM])?;
-    IS_STARTING.store(false, Ordering::SeqCst);
+    // A command that `nohup` has started must survive the end of its terminal.
+    if is_ignored(signal::SIGHUP) == Some(false) {
+        signals.add_signal(signal::SIGHUP)?;
+    }
+    take_over();
     let wait = move || {
         if let Some(signal) = signals.forever().next() {
             clean_up();
-            end_by(StopSignal::of(signal), ProcessKind::Command);
+            end_by_number(signal, ProcessKind::Command);
         }
     };
     thread::Builder::new().name("signals".to_owned()).spawn(wait).map(drop)
+}
+
+/// Returns whether this process ignores a signal, if the system tells.
+fn is_ignored(signal: i32) -> Option<bool> {
+    let status = fs::read_to_string("/proc/self/status").ok()?;
+    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"))?;
+    Some(u64::from_str_radix(mask.trim(), 16).ok()? & (1 << (signal - 1)) != 0)
 }
 
 /// Ends the process by the signal itself, as etcd does, so that the parent process sees the reason.
@@ -118,6 +134,10 @@ pub fn end_by(stop: StopSignal, kind: ProcessKind) -> ! {
         StopSignal::Interrupt => signal::SIGINT,
         StopSignal::Terminate => signal::SIGTERM,
     };
+    end_by_number(signal, kind)
+}
+
+fn end_by_number(signal: i32, kind: ProcessKind) -> ! {
     if std::process::id() != 1 {
         // Returns only if the parent process had blocked the signal.
         let _ = low_level::emulate_default_handler(signal);

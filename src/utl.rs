@@ -18,20 +18,13 @@ use std::io::{self, BufWriter, Write as _};
 use forebay_ctl::UtlFailure;
 
 use self::outcome::{CommandResult, Failure, Out, unknown};
-use crate::{
-    flags::Problem,
-    help,
-    signals::{self, ProcessKind},
-    version,
-};
+use crate::{flags::Problem, help, version};
 
 const COMMANDS: [&str; 10] =
     ["snapshot", "hashkv", "check", "heal", "space", "dump-logs", "dump-db", "defrag", "migrate", "version"];
 
 /// Runs `forebay utl` with its arguments. Errors are written only by `complain`.
 pub fn run(args: &[String], complain: impl Fn(&[Problem])) -> Result<(), UtlFailure> {
-    // The command works without these handlers, except that a container's first process ignores signals.
-    let _ = signals::end_while_starting(ProcessKind::Command);
     let mut out = BufWriter::new(io::stdout().lock());
     let (kind, problems) = match dispatch(args, &mut out).and_then(|()| Ok(out.flush()?)) {
         Ok(()) | Err(Failure::BrokenPipe) => return Ok(()),

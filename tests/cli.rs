@@ -265,22 +265,35 @@ fn output_that_cannot_be_written_is_reported() {
 
 #[test]
 fn a_signal_removes_the_temporary_copy_of_a_database() {
-    let (dir, silent) = (tempfile::tempdir().unwrap(), std::net::TcpListener::bind("127.0.0.1:0").unwrap());
-    let flags =
-        [format!("--endpoints={}", silent.local_addr().unwrap()), format!("--tmp-dir={}", dir.path().display())];
-    let mut child = Command::new(env!("CARGO_BIN_EXE_forebay")).args(["utl", "space"]).args(flags).spawn().unwrap();
-    silent.set_nonblocking(true).unwrap();
-    let _connection = loop {
-        assert_eq!(child.try_wait().unwrap(), None);
-        match silent.accept() {
-            Ok(connection) => break connection,
-            Err(_) => std::thread::sleep(std::time::Duration::from_millis(5)),
+    use rustix::process::{Pid, Signal, kill_process};
+    use std::os::unix::process::ExitStatusExt as _;
+
+    // The last signal of each case must end the command.
+    for (option, signals) in [
+        ("--default-signal=HUP", &[Signal::TERM][..]),
+        ("--default-signal=HUP", &[Signal::HUP]),
+        ("--ignore-signal=HUP", &[Signal::HUP, Signal::TERM]),
+    ] {
+        let (dir, silent) = (tempfile::tempdir().unwrap(), std::net::TcpListener::bind("127.0.0.1:0").unwrap());
+        let flags =
+            [format!("--endpoints={}", silent.local_addr().unwrap()), format!("--tmp-dir={}", dir.path().display())];
+        let words = [option, env!("CARGO_BIN_EXE_forebay"), "utl", "space"];
+        let mut child = Command::new("env").args(words).args(flags).spawn().unwrap();
+        silent.set_nonblocking(true).unwrap();
+        let _connection = loop {
+            assert_eq!(child.try_wait().unwrap(), None);
+            match silent.accept() {
+                Ok(connection) => break connection,
+                Err(_) => std::thread::sleep(std::time::Duration::from_millis(5)),
+            }
+        };
+        assert_eq!(dir.path().read_dir().unwrap().count(), 1);
+        for signal in signals {
+            kill_process(Pid::from_child(&child), *signal).unwrap();
         }
-    };
-    assert_eq!(dir.path().read_dir().unwrap().count(), 1);
-    rustix::process::kill_process(rustix::process::Pid::from_child(&child), rustix::process::Signal::TERM).unwrap();
-    assert_eq!(child.wait().unwrap().code(), None);
-    assert_eq!(dir.path().read_dir().unwrap().count(), 0);
+        assert_eq!(child.wait().unwrap().signal(), signals.last().map(|signal| signal.as_raw()));
+        assert_eq!(dir.path().read_dir().unwrap().count(), 0);
+    }
 }
 
 #[test]
@@ -293,6 +306,9 @@ fn a_command_that_is_stopped_as_a_containers_first_process_does_not_report_succe
         return eprintln!("skipped: this user cannot create namespaces");
     }
     let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let space = format!(r#"exec "$F" utl space --endpoints={}"#, silent.local_addr().unwrap());
-    assert_eq!(first_process(&format!("while kill 1; do sleep 0.2; done & {space}")), Some(143));
+    let address = silent.local_addr().unwrap();
+    for command in ["utl space", "ctl get a --dial-timeout=1m --command-timeout=1m", "doctor --timeout=1m"] {
+        let script = format!(r#"while kill 1; do sleep 0.2; done & exec "$F" {command} --endpoints={address}"#);
+        assert_eq!(first_process(&script), Some(143), "{command}");
+    }
 }

@@ -3,6 +3,7 @@
 use std::{
     cell::OnceCell,
     ffi::OsString,
+    io,
     os::unix::ffi::OsStringExt as _,
     rc::Rc,
     time::{Duration, Instant},
@@ -19,7 +20,7 @@ use crate::{
     outcome::{CommandResult, Failure, status},
     password,
     print::{Printable, Printer},
-    screen,
+    process, screen,
 };
 
 /// The function that runs a command.
@@ -55,6 +56,13 @@ impl Call {
     /// Returns the deadline for a request, from `--command-timeout`.
     pub fn deadline(&self) -> Option<Instant> {
         Some(Instant::now() + self.given.duration("command-timeout"))
+    }
+
+    /// Waits for SIGINT or SIGTERM. From this call on, these signals no longer end the process.
+    pub fn stop_signal(&self) -> io::Result<impl Future<Output = ()> + use<>> {
+        let stop = process::stop_signal()?;
+        (self.host.take_over_signals)();
+        Ok(stop)
     }
 
     /// Returns the endpoints from `--endpoints` or from DNS.

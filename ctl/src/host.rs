@@ -50,4 +50,6 @@ pub struct HostFunctions {
     /// Checks if members can have these URLs, which are separated by commas. Returns the reason if not.
     pub check_urls: fn(&str) -> Result<(), String>,
     pub utl: RunUtl,
+    /// Tells the host that the command handles SIGINT and SIGTERM from now on.
+    pub take_over_signals: fn(),
 }

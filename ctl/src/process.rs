@@ -51,7 +51,7 @@ pub async fn run_until(
     check_exit(child.wait().await.map_err(failure)?)
 }
 
-/// Waits for SIGINT or SIGTERM. From this call on, these signals no longer end the process.
+/// Waits for SIGINT or SIGTERM. Commands use [`Call::stop_signal`](crate::call::Call::stop_signal).
 pub fn stop_signal() -> io::Result<impl Future<Output = ()>> {
     let [mut interrupt, mut terminate] = [signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?];
     Ok(async move {

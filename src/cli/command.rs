@@ -62,6 +62,12 @@ const TOOLS: [(&str, &[&str]); 3] =
     [("etcdutl", &[]), ("etcd-dump-db", &["dump-db"]), ("etcd-dump-logs", &["dump-logs"])];
 
 impl Command<'_> {
+    /// Returns true if the command runs a member or a gateway.
+    pub fn is_role(&self) -> bool {
+        use Command::{Gateway, GatewayStart, ProxyStart, Server, Up};
+        matches!(self, Up(_) | Server(_) | Gateway(_) | GatewayStart(_) | ProxyStart(_))
+    }
+
     /// Chooses the command. `arguments` begin with the program's name, which also selects the command.
     pub fn read(arguments: &[String]) -> Result<Command<'_>, (u8, Problem)> {
         let (program, rest) = arguments.split_first().map_or(("forebay", [].as_slice()), |(name, rest)| (name, rest));

@@ -29,7 +29,6 @@ use crate::{
     call::{Call, connect},
     client::{Client, Error, RetryPolicy, stubs},
     outcome::{CommandResult, Failure, status},
-    process::stop_signal,
     screen::{self, Progress},
 };
 
@@ -124,7 +123,7 @@ async fn write_until_stopped(
     puts: impl Stream<Item = PutRequest>,
     done: impl FnMut(),
 ) -> Result<Writes, Failure> {
-    let stop = stop_signal()?.shared();
+    let stop = call.stop_signal()?.shared();
     // Puts that are under way must end first, or they would be stored after the delete.
     let writes = tokio::select! {
         writes = write(clients, puts.take_until(stop.clone()), done) => writes,
@@ -133,15 +132,15 @@ async fn write_until_stopped(
     if stop.now_or_never().is_none() {
         return Ok(writes);
     }
-    unless_stopped(async { Ok(clean_up(call, &clients[0], call.given.bytes("prefix")).await?) }).await?;
+    unless_stopped(call, async { Ok(clean_up(call, &clients[0], call.given.bytes("prefix")).await?) }).await?;
     Err(Failure::new(status::ERROR, "interrupted; what was written is deleted again"))
 }
 
 /// Runs steps that follow the writes. From then on, signals no longer end the process by themselves.
-async fn unless_stopped<T>(steps: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
+async fn unless_stopped<T>(call: &Call, steps: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
     tokio::select! {
         done = steps => done,
-        () = stop_signal()? => Err(Failure::new(status::ERROR, "interrupted; keys may remain under --prefix")),
+        () = call.stop_signal()? => Err(Failure::new(status::ERROR, "interrupted; keys may remain under --prefix")),
     }
 }
 
@@ -204,7 +203,7 @@ pub async fn perf(call: Rc<Call>) -> CommandResult {
     let writes = write_until_stopped(&call, &clients, puts, show).await?;
     let took = began.elapsed();
     drop(progress);
-    unless_stopped(async {
+    unless_stopped(&call, async {
         if let Err(error) = clean_up(&call, &clients[0], &prefix).await {
             print_line(&format!("FAIL: Cleanup failed during key deletion: ERROR({error})"));
         }
@@ -314,7 +313,7 @@ pub async fn datascale(call: Rc<Call>) -> CommandResult {
     };
     let writes = write_until_stopped(&call, &clients, puts, show).await?;
     drop(progress);
-    let after = unless_stopped(async {
+    let after = unless_stopped(&call, async {
         let after = memory("after").await;
         clean_up(&call, &clients[0], &prefix).await?;
         defragment(&call).await.and(after)

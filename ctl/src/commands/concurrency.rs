@@ -218,7 +218,7 @@ pub async fn lock(call: Rc<Call>) -> CommandResult {
     let client = call.client().await?;
     let ttl = Some(call.given.int("ttl")).filter(|ttl| *ttl > 0).unwrap_or(ELECTION_TTL);
     let session = without_timeout(Session::begin(client, ttl)).await?;
-    let mut stop = Box::pin(process::stop_signal()?);
+    let mut stop = Box::pin(call.stop_signal()?);
     let own_key = unless_stopped(&session, &mut stop, wait_in_line(&session, name, Bytes::new())).await?;
     let Some(held) = unless_stopped(&session, &mut stop, own_key.read()).await? else {
         let text = if command.is_empty() { "lock lost on init" } else { "mutex: session is expired" };
@@ -257,7 +257,7 @@ pub async fn elect(call: Rc<Call>) -> CommandResult {
 
 async fn campaign(call: &Call, name: &Bytes, proposal: &Bytes, command: &[Bytes]) -> CommandResult {
     let session = without_timeout(Session::begin(call.client().await?, ELECTION_TTL)).await?;
-    let mut stop = Box::pin(process::stop_signal()?);
+    let mut stop = Box::pin(call.stop_signal()?);
     let own_key = unless_stopped(&session, &mut stop, wait_in_line(&session, name, proposal.clone())).await?;
     if !command.is_empty() {
         return run_as_leader(command, &session, &own_key, stop).await;
@@ -311,7 +311,7 @@ async fn run_as_leader(
 /// Prints the current leader, and each later one.
 async fn observe(call: &Call, name: &Bytes) -> CommandResult {
     let client = call.client().await?;
-    let stop = Box::pin(process::stop_signal()?);
+    let stop = Box::pin(call.stop_signal()?);
     let observing = async {
         let prefix = Bytes::from([&name[..], b"/"].concat());
         loop {
