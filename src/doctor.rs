@@ -45,6 +45,7 @@ use crate::{
 pub struct DoctorSettings {
     endpoints: Vec<String>,
     data_dir: String,
+    wal_dir: String,
     log: String,
     policy: String,
     backups: String,
@@ -62,6 +63,7 @@ impl Default for DoctorSettings {
         DoctorSettings {
             endpoints: vec!["127.0.0.1:2379".to_owned()],
             data_dir: String::new(),
+            wal_dir: String::new(),
             log: String::new(),
             policy: String::new(),
             backups: String::new(),
@@ -116,6 +118,7 @@ pub fn flags() -> Vec<Flag<DoctorSettings>> {
     vec![
         flag(WHAT, "endpoints", List(|s| &mut s.endpoints), "Members or gateways, separated by commas. Metrics are read from the same ports.").repeatable(),
         flag(WHAT, "data-dir", Text(|s| &mut s.data_dir), "The data directory of a stopped member."),
+        flag(WHAT, "wal-dir", Text(|s| &mut s.wal_dir), "Directory of its WAL, if that is not in the data directory."),
         flag(WHAT, "log", Text(|s| &mut s.log), "A member's log, as JSON or text."),
         flag(WHAT, "policy", Text(|s| &mut s.policy), "A policy file."),
         flag(WHAT, "backups", Text(|s| &mut s.backups), "Directory with saved snapshots."),
@@ -149,6 +152,9 @@ pub fn run(args: &[String], env: &Environment) -> Report {
     problems.extend(rest.first().map(|word| Problem::new(format!("{} is not a flag", go::quote(word)))));
     if settings.cert.is_empty() != settings.key.is_empty() {
         problems.push(Problem::new("--cert and --key must be given together"));
+    }
+    if settings.data_dir.is_empty() && !settings.wal_dir.is_empty() {
+        problems.push(Problem::new("--wal-dir needs --data-dir"));
     }
     if settings.timeout.to_std().is_zero() {
         problems.push(Problem::new("--timeout must be positive"));
@@ -198,7 +204,7 @@ fn examine(settings: &DoctorSettings, env: &Environment) -> anyhow::Result<Vec<F
         .read(),
         machine: facts::machine(&targets),
         log: path(&settings.log).map(|path| log::read(&path)),
-        data_dir: path(&settings.data_dir).map(|path| data_dir::inspect(&path)),
+        data_dir: path(&settings.data_dir).map(|dir| data_dir::inspect(&dir, path(&settings.wal_dir).as_deref())),
         policy: path(&settings.policy).map(|path| {
             let report = crate::policy::run(&["check".to_owned(), path.display().to_string()]);
             (path, report.problems.len(), report.status)

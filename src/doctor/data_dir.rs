@@ -20,6 +20,8 @@ use forebay_utl::check;
 #[derive(Clone, Debug, Default)]
 pub(super) struct DataDir {
     pub(super) path: PathBuf,
+    /// The directory of the WAL, if it is not in the data directory.
+    pub(super) wal_dir: Option<PathBuf>,
     /// Why this is not a data directory.
     pub(super) missing: Option<String>,
     /// A path that the current user may not read.
@@ -46,9 +48,9 @@ pub(super) struct DbContent {
     pub(super) alarms: usize,
 }
 
-pub(super) fn inspect(path: &Path) -> DataDir {
-    let mut found = DataDir { path: path.to_owned(), ..DataDir::default() };
-    let (wal, db) = (path.join("member/wal"), path.join("member/snap/db"));
+pub(super) fn inspect(path: &Path, wal_dir: Option<&Path>) -> DataDir {
+    let mut found = DataDir { path: path.to_owned(), wal_dir: wal_dir.map(Path::to_owned), ..DataDir::default() };
+    let (wal, db) = (wal_dir.map_or_else(|| path.join("member/wal"), Path::to_owned), path.join("member/snap/db"));
     match fs::metadata(&db) {
         Ok(metadata) if metadata.is_file() => {}
         Err(error) if is_forbidden(&error) => {
@@ -81,7 +83,8 @@ pub(super) fn inspect(path: &Path) -> DataDir {
         Err(error) => found.db_error = Some(error.to_string()),
     }
     if found.db.is_some() && found.wal_segments > 0 {
-        found.check_error = check::must_be_whole(path, Duration::from_secs(1)).err().map(|error| error.to_string());
+        let checks = check::check(path, wal_dir, Duration::from_secs(1));
+        found.check_error = checks.into_iter().find_map(|check| check.found.err()).map(|error| error.to_string());
     }
     found
 }

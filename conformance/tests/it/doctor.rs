@@ -196,8 +196,16 @@ async fn a_directory_in_use_is_left_alone_and_a_damaged_one_is_found() -> anyhow
     examine(&[&dir]).unwrap().expect("data-dir", "SKIP", "is in use").unwrap();
     target.kill();
     examine(&[&dir]).unwrap().expect("data-dir", "PASS", "every page").unwrap();
-    let segment = target.data_dir().join("member/wal/0000000000000000-0000000000000000.wal");
+    let (wal, moved) = (target.data_dir().join("member/wal"), target.data_dir().join("moved"));
+    let wal_dir = format!("--wal-dir={}", moved.display());
+    examine(&[&dir, &wal_dir]).unwrap().expect("data-dir", "FAIL", "there is no WAL in").unwrap();
+    fs::rename(&wal, &moved).unwrap();
+    examine(&[&dir]).unwrap().expect("data-dir", "FAIL", "give it here too").unwrap();
+    examine(&[&dir, &wal_dir]).unwrap().expect("data-dir", "PASS", "every page").unwrap();
+    let segment = moved.join("0000000000000000-0000000000000000.wal");
     fs::OpenOptions::new().write(true).open(segment).unwrap().write_all_at(b"junk", 60).unwrap();
+    examine(&[&dir, &wal_dir]).unwrap().expect("data-dir", "FAIL", "is damaged at offset").unwrap();
+    fs::rename(&moved, &wal).unwrap();
     examine(&[&dir]).unwrap().expect("data-dir", "FAIL", "is damaged at offset").unwrap();
     let db = fs::OpenOptions::new().write(true).open(target.data_dir().join("member/snap/db")).unwrap();
     // Overwrite both meta pages, which makes the whole file unreadable.

@@ -18,12 +18,14 @@ use crate::{
 
 pub(super) fn data_dir(found: &DataDir) -> Vec<Finding> {
     let path = &shell(&found.path.display().to_string());
+    let wal_dir = found.wal_dir.as_ref().map(|dir| shell(&dir.display().to_string()));
+    let wal_flag = wal_dir.as_ref().map(|dir| format!(" --wal-dir {dir}")).unwrap_or_default();
     if let Some(missing) = &found.missing {
         return vec![fail("data-dir", missing.clone(), format!("ls -laR {path}"))];
     }
     if let Some(forbidden) = &found.forbidden {
         let evidence = format!("{} cannot be read as this user", forbidden.display());
-        return vec![skip("data-dir", evidence, format!("sudo forebay doctor --data-dir {path}"))];
+        return vec![skip("data-dir", evidence, format!("sudo forebay doctor --data-dir {path}{wal_flag}"))];
     }
     let mut findings = Vec::new();
     if found.is_in_use {
@@ -35,11 +37,11 @@ pub(super) fn data_dir(found: &DataDir) -> Vec<Finding> {
     }
     if let Some(error) = &found.db_error {
         // The output of `utl check` names the command that repairs the directory.
-        let next = format!("forebay utl check {path}");
+        let next = format!("forebay utl check {path}{wal_flag}");
         findings.push(fail("data-dir", format!("the db file is damaged: {error}"), next));
     }
     if let Some(error) = &found.check_error {
-        findings.push(fail("data-dir", error.clone(), format!("forebay utl check {path}")));
+        findings.push(fail("data-dir", error.clone(), format!("forebay utl check {path}{wal_flag}")));
     } else if let Some(db) = &found.db {
         let evidence = format!(
             "every page of the db file is valid: {} keys at revision {}, {} of {} in use, {} WAL files",
@@ -50,9 +52,12 @@ pub(super) fn data_dir(found: &DataDir) -> Vec<Finding> {
             found.wal_segments
         );
         findings.push(match (found.wal_segments, db.alarms) {
+            (0, _) if let Some(dir) = &wal_dir => {
+                fail("data-dir", format!("there is no WAL in {dir}"), format!("ls -la {dir}"))
+            }
             (0, _) => fail(
                 "data-dir",
-                format!("there is no WAL beside the db file of {path}; that is right only for a member with --wal-dir"),
+                format!("there is no WAL beside the db file of {path}; if the member has --wal-dir, give it here too"),
                 format!("ls -laR {path}"),
             ),
             (_, 0) => pass("data-dir", evidence),
