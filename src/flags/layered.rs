@@ -23,6 +23,19 @@ pub enum Origin {
     CommandLine,
 }
 
+impl Origin {
+    /// Returns true if a value from this source replaces one from `other`.
+    pub fn overrides(&self, other: &Origin) -> bool {
+        let rank = |origin: &Origin| match origin {
+            Origin::Default => 0,
+            Origin::File(_) => 1,
+            Origin::Variable(_) => 2,
+            Origin::CommandLine => 3,
+        };
+        rank(self) > rank(other)
+    }
+}
+
 impl fmt::Display for Origin {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -227,7 +240,13 @@ pub fn print<S>(flags: &[Flag<S>], settings: &mut S, origins: &[Origin]) -> Stri
         .iter()
         .zip(origins)
         .filter(|(flag, _)| flag.is_offered())
-        .map(|(flag, origin)| (format!("{}: {}", flag.name, yaml_text(&flag.slot.show(settings))), origin.to_string()))
+        .map(|(flag, origin)| {
+            let value = match flag.show {
+                Some(show) => show(settings),
+                None => flag.slot.show(settings),
+            };
+            (format!("{}: {}", flag.name, yaml_text(&value)), origin.to_string())
+        })
         .collect();
     let width = rows.iter().map(|(row, _)| row.chars().count()).max().unwrap_or(0);
     rows.iter().map(|(row, origin)| format!("{row:width$}  # {origin}\n")).collect()

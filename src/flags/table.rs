@@ -27,6 +27,8 @@ pub struct Flag<S> {
     pub is_lenient: bool,
     /// See [`Flag::repeatable`].
     pub is_repeatable: bool,
+    /// See [`Flag::shown_as`].
+    pub show: Option<fn(&S) -> String>,
 }
 
 /// The replacement of a flag that only older releases have.
@@ -97,7 +99,8 @@ pub enum ValueSyntax {
 
 impl<S> Flag<S> {
     pub fn new(group: &'static str, name: &'static str, slot: Slot<S>, help: &'static str) -> Flag<S> {
-        Flag { name, slot, key: Some(name), group, help, replacement: None, is_lenient: false, is_repeatable: false }
+        let key = Some(name);
+        Flag { name, slot, key, group, help, replacement: None, is_lenient: false, is_repeatable: false, show: None }
     }
 
     /// Sets the flag's path in the configuration file, if it differs from the name.
@@ -127,6 +130,11 @@ impl<S> Flag<S> {
     /// Lets each occurrence of a list flag add to the list. Without this, the last one replaces the others, as in etcd.
     pub fn repeatable(self) -> Flag<S> {
         Flag { is_repeatable: true, ..self }
+    }
+
+    /// Sets the function that returns the value for `--print-config`, which a [`Slot::Other`] does not know.
+    pub fn shown_as(self, show: fn(&S) -> String) -> Flag<S> {
+        Flag { show: Some(show), ..self }
     }
 
     /// The current name of the flag.

@@ -47,15 +47,21 @@ pub fn flags() -> Vec<Flag<GatewaySettings>> {
     let flag = |name, slot, help| Flag::<GatewaySettings>::new(PROXY, name, slot, help);
     let unused = |name, kind, because| flag(name, Unused(kind, because), "");
     let mut flags = vec![
-        flag("endpoints", Other(ValueSyntax::Text, endpoints), "Endpoints of the etcd behind the gateway, separated by commas or given several times; 127.0.0.1:2379 when empty."),
+        flag("endpoints", Other(ValueSyntax::Text, endpoints), "Endpoints of the etcd behind the gateway, separated by commas or given several times; 127.0.0.1:2379 when empty.")
+            .shown_as(|s| s.proxy.endpoints.join(",")),
         flag("listen-addr", Text(|s| &mut s.proxy.listen_addr), "Host and port where clients connect; 127.0.0.1:23790 when empty. Uses TLS with --cert-file or --auto-tls."),
-        flag("advertise-client-url", Other(ValueSyntax::Text, advertise), "URL where clients reach the gateway; --listen-addr when empty."),
-        flag("metrics-addr", Other(ValueSyntax::Text, metrics_addr), "Additional URL for metrics and health."),
+        flag("advertise-client-url", Other(ValueSyntax::Text, advertise), "URL where clients reach the gateway; --listen-addr when empty.")
+            .shown_as(|s| s.proxy.advertise_client_url.clone().unwrap_or_default()),
+        flag("metrics-addr", Other(ValueSyntax::Text, metrics_addr), "Additional URL for metrics and health.")
+            .shown_as(|s| s.listen_metrics_urls.iter().map(Url::as_str).collect::<Vec<_>>().join(",")),
         flag("dial-keepalive-time", Slot::Duration(|s| &mut s.keepalive_time), "How often connections to the endpoints are pinged; 6s at least, 10s when 0."),
         flag("dial-keepalive-timeout", Slot::Duration(|s| &mut s.keepalive_timeout), "How long such a ping may go unanswered."),
-        flag("max-send-bytes", Other(ValueSyntax::Int, max_send_bytes), "Largest request to forward in bytes; 1572864 when 0."),
-        flag("listen-cipher-suites", Other(ValueSyntax::Text, cipher_suites), "Cipher suites for TLS 1.2 with clients, named as Go names them."),
-        flag("debug", Other(ValueSyntax::Bool, debug), "Same as --log-level=debug."),
+        flag("max-send-bytes", Other(ValueSyntax::Int, max_send_bytes), "Largest request to forward in bytes; 1572864 when 0.")
+            .shown_as(|s| s.max_request_bytes.to_string()),
+        flag("listen-cipher-suites", Other(ValueSyntax::Text, cipher_suites), "Cipher suites for TLS 1.2 with clients, named as Go names them.")
+            .shown_as(|s| s.tls.cipher_suites.join(",")),
+        flag("debug", Other(ValueSyntax::Bool, debug), "Same as --log-level=debug.")
+            .shown_as(|s| (s.log_level == "debug").to_string()),
         unused("max-recv-bytes", ValueSyntax::Int, "responses of any size are forwarded"),
         unused("max-concurrent-streams", ValueSyntax::Uint, "etcd's proxy does not apply it to gRPC either"),
         unused("permit-without-stream", ValueSyntax::Bool, "idle connections are pinged anyway"),
@@ -139,8 +145,10 @@ pub fn load(args: &[String], env: &Environment) -> Result<Invocation<GatewayConf
             notices.push(notice.with("flag-name", flag.name).with("reason", because));
         }
     }
-    let listens = |flag: &Flag<GatewaySettings>| flag.name == "listen-client-urls";
-    let has_urls = flags.iter().zip(&origins).any(|(flag, origin)| listens(flag) && *origin != Origin::Default);
+    let origin = |name| &origins[flags.iter().position(|flag| flag.name == name).expect("the table has the flag")];
+    let urls_origin = origin("listen-client-urls");
+    let is_overridden = !settings.proxy.listen_addr.is_empty() && origin("listen-addr").overrides(urls_origin);
+    let has_urls = *urls_origin != Origin::Default && !is_overridden;
     if let Err(problem) = complete(&mut settings, has_urls, &mut notices) {
         return Err(Box::new(Failure { problems: vec![problem], notices, kind: FailureKind::Invalid }));
     }
@@ -251,6 +259,23 @@ mod tests {
         let env = [("FOREBAY_ENDPOINTS".to_owned(), "other:1".to_owned())];
         let Ok(Invocation::Run(ready)) = super::load(&["--endpoints=a:1".to_owned()], &env) else { panic!("refused") };
         assert_eq!(ready.config.endpoints, ["http://a:1"]);
+    }
+
+    #[test]
+    fn the_listen_address_of_the_command_line_replaces_the_urls_of_the_variable() {
+        let env = [("FOREBAY_LISTEN_CLIENT_URLS".to_owned(), "http://127.0.0.1:1".to_owned())];
+        for (flag, url) in [("--listen-addr=127.0.0.1:2", "http://127.0.0.1:2"), ("--debug", "http://127.0.0.1:1")] {
+            let Ok(Invocation::Run(ready)) = super::load(&[flag.to_owned()], &env) else { panic!("refused") };
+            assert_eq!(ready.config.listen_client_urls[0].as_str(), url);
+        }
+    }
+
+    #[test]
+    fn the_printed_configuration_has_the_value_of_every_flag() {
+        let args: Vec<String> = EVERY_FLAG.split(' ').chain(["--print-config"]).map(str::to_owned).collect();
+        let Ok(Invocation::Print(page)) = super::load(&args, &[]) else { panic!("nothing is printed") };
+        let given: Vec<&str> = page.lines().filter(|line| line.ends_with("# command line")).collect();
+        assert!(given.len() > 20 && given.iter().all(|line| !line.contains(": \"\"")), "{page}");
     }
 
     #[test]
