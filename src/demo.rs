@@ -101,6 +101,9 @@ pub fn run(args: &[String]) -> Report {
     }
     let mut problems = errors;
     problems.extend(rest.first().map(|word| Problem::new(format!("{} is not a flag", go::quote(word)))));
+    if settings.rate == 0 {
+        problems.push(Problem::new("--rate must be positive"));
+    }
     if settings.object_bytes > 64 << 20 {
         problems.push(Problem::new(format!("--object-bytes={} is more than 64 MiB", settings.object_bytes)));
     }

@@ -132,6 +132,7 @@ impl Rate {
             amount = exact.round() as u64;
         }
         match amount {
+            0 if exact > 0.0 => Err(format!("rate {text:?} is below the lowest rate, 1/h")),
             0 => Err(format!("rate {text:?} must be above 0; to refuse requests, use mode and onLimit")),
             amount => Ok(Rate { amount, period: Duration::from_secs(period) }),
         }
@@ -346,6 +347,8 @@ mod tests {
         {
             assert_eq!(Rate::parse(text), Ok(Rate::parse(same).expect("a rate")), "{text}");
         }
-        assert!(Rate::parse("0.0001/s").is_err());
+        for text in ["0.0001/s", "0.5/h"] {
+            assert_eq!(Rate::parse(text), Err(format!("rate {text:?} is below the lowest rate, 1/h")));
+        }
     }
 }
