@@ -99,7 +99,7 @@ pub(super) fn run(args: &[String], out: Out<'_>) -> CommandResult {
         }
     }
     let logged = files.identity();
-    let old = old_member_id(&settings, logged)?;
+    let old = old_member_id(&settings, logged, files.is_unfinished())?;
     if !settings.force && files.belongs_to_others(old) {
         let problem = Problem::new(format!("the db file in {} does not list member {old:x}", settings.data_dir));
         return Err(Failure::Failed(
@@ -125,9 +125,10 @@ pub(super) fn run(args: &[String], out: Out<'_>) -> CommandResult {
 }
 
 /// Returns the ID of the damaged member, from its log or from `--member`.
-fn old_member_id(settings: &HealSettings, logged: Option<Identity>) -> anyhow::Result<u64> {
+fn old_member_id(settings: &HealSettings, logged: Option<Identity>, is_unfinished: bool) -> anyhow::Result<u64> {
     let logged = logged.map(|logged| logged.member_id);
-    if settings.member.is_empty() {
+    // An interrupted run may have written the log of the new member, while its advice names the old one.
+    if settings.member.is_empty() || is_unfinished && logged.is_some() {
         return logged.context(
             "the log no longer contains the member's ID. If the log is in another directory, give --wal-dir. If it is \
              lost, give --member, as `etcdctl member list` shows it",
@@ -187,7 +188,7 @@ async fn replace(
             match retry_while_unavailable(remove).await {
                 // An attempt that timed out may have removed it.
                 Err(status) if status.message() == Error::MemberNotFound.message() => {}
-                removed => drop(removed.context("member remove")?),
+                removed => drop(removed.with_context(|| format!("member remove; {}", how_to_resume(old, &add)))?),
             }
             writeln!(out, "removed member {old:x} at {}", member.peer_ur_ls.join(","))?;
             // A closed output must not leave the cluster with a member less.
@@ -257,6 +258,15 @@ async fn retry_while_unavailable<T>(mut change: impl AsyncFnMut() -> Result<T, S
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_advice_of_an_interrupted_run_works_after_it_has_written_the_new_log() {
+        let settings = HealSettings { member: "a".to_owned(), ..HealSettings::default() };
+        let new = Some(Identity { member_id: 0xb, cluster_id: 1 });
+        assert_eq!(old_member_id(&settings, new, true).unwrap(), 0xb);
+        assert_eq!(old_member_id(&settings, None, true).unwrap(), 0xa);
+        old_member_id(&settings, new, false).unwrap_err();
+    }
 
     #[tokio::test(start_paused = true)]
     async fn a_change_is_repeated_only_while_the_cluster_is_unavailable() {

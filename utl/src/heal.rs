@@ -146,15 +146,13 @@ impl Files {
     pub fn begin_anew(&self, locked: LockedDataDir, identity: Identity) -> Result<Vec<PathBuf>> {
         let mut set_aside = Vec::new();
         let snap_dir = files::snap_dir(&self.data_dir);
-        // The user that runs the member must be able to use the new files.
-        let owner = Ownership::of_db(&snap_dir.join("db")).or_else(|_| Ownership::in_dir(&self.data_dir));
-        let owner = owner.context("look at", &self.data_dir)?;
         // A link stays, so that the new files are on the same disk as the old ones.
         let behind_link = |dir: &PathBuf| match dir.components().as_path().is_symlink() {
             true => dir.canonicalize().unwrap_or_else(|_| dir.clone()),
             false => dir.clone(),
         };
         let member_dir = behind_link(&self.data_dir.join("member"));
+        let owner = self.owner(&member_dir).context("look at", &self.data_dir)?;
         let target = Files { data_dir: self.data_dir.clone(), wal_dir: self.wal_dir.as_ref().map(behind_link) };
         let marker = UnfinishedMarker(&self.data_dir);
         // If `member` is a link, the user may be allowed to write only behind it.
@@ -164,7 +162,7 @@ impl Files {
         }
         for path in [Some(member_dir.clone()), target.wal_dir.clone()].into_iter().flatten() {
             if path.exists() {
-                let aside = free_name(&path);
+                let aside = aside_names(&path).find(|aside| !aside.exists()).expect("the names do not end");
                 fs::rename(&path, &aside).context("rename", &path)?;
                 let parent = directory_of(&path);
                 OsDisk.sync_dir(parent).context("sync", parent)?;
@@ -192,6 +190,25 @@ impl Files {
         }
         drop(locked);
         Ok(set_aside)
+    }
+
+    /// Returns true if a command was interrupted while it created the member's files.
+    #[must_use]
+    pub fn is_unfinished(&self) -> bool {
+        UnfinishedMarker(&self.data_dir).path().exists()
+    }
+
+    /// Finds the user that runs the member, who must be able to use the new files.
+    fn owner(&self, member_dir: &Path) -> io::Result<Ownership> {
+        // An interrupted run may have set the member's files aside, and left directories of root in their place.
+        let mut dirs: Vec<PathBuf> = aside_names(member_dir).take_while(|dir| dir.exists()).collect();
+        dirs.retain(|_| self.is_unfinished());
+        dirs.push(member_dir.to_owned());
+        let of_dir = |dir: &PathBuf| {
+            let of_db = Ownership::of_db(&dir.join("snap/db")).ok();
+            of_db.or_else(|| Ownership::in_dir(dir).ok().filter(|owner| !owner.is_root()))
+        };
+        dirs.iter().rev().find_map(of_dir).map_or_else(|| Ownership::in_dir(&self.data_dir), Ok)
     }
 }
 
@@ -226,11 +243,9 @@ fn is_no_damage(error: &Error) -> bool {
     }
 }
 
-/// Appends `.damaged` to the path, and a number if that name is taken.
-fn free_name(path: &Path) -> PathBuf {
+/// The names for a path that is set aside, in the order of their use: with `.damaged`, and then with a number too.
+fn aside_names(path: &Path) -> impl Iterator<Item = PathBuf> {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
-    let named = |end: &str| path.with_file_name(format!("{name}.damaged{end}"));
-    let numbered = (2..).map(|n| named(&format!(".{n}")));
-    let free = std::iter::once(named("")).chain(numbered).find(|path| !path.exists());
-    free.expect("invariant: a directory has fewer entries than there are numbers")
+    let ends = std::iter::once(String::new()).chain((2u64..).map(|n| format!(".{n}")));
+    ends.map(move |end| path.with_file_name(format!("{name}.damaged{end}")))
 }

@@ -35,6 +35,10 @@ impl Ownership {
         Ok(Ownership { user: metadata.uid(), group: metadata.gid(), modes })
     }
 
+    pub(crate) fn is_root(self) -> bool {
+        self.user == 0
+    }
+
     /// Changes the owner of a file or a directory and of everything in it. Does nothing unless the file belongs to
     /// root, because only root can change owners.
     pub(crate) fn give(self, path: &Path) -> io::Result<()> {

@@ -82,3 +82,24 @@ fn a_file_that_is_changed_or_replaced_keeps_owner_group_and_mode() {
     files.begin_anew(files.lock(WAIT).unwrap(), own).unwrap();
     is_the_services(&data_dir.join("member"), (0o700, 0o640));
 }
+
+#[test]
+fn a_member_in_a_directory_of_root_keeps_its_owner_without_a_db_file_and_after_an_interruption() {
+    for is_interrupted in [false, true] {
+        let Some(dir) = services_dir() else { return };
+        let restore = restore(&snapshot(dir.path(), &[]));
+        restore.run().unwrap();
+        let (data_dir, member) = (&restore.data_dir, restore.data_dir.join("member"));
+        chown(data_dir, Some(0), Some(0)).unwrap();
+        if is_interrupted {
+            forebay_storage::data_dir::UnfinishedMarker(data_dir).set().unwrap();
+            fs::rename(&member, data_dir.join("member.damaged")).unwrap();
+            fs::create_dir(&member).unwrap();
+        } else {
+            fs::remove_file(db_path(data_dir)).unwrap();
+        }
+        let files = Files { data_dir: data_dir.clone(), wal_dir: None };
+        files.begin_anew(files.lock(WAIT).unwrap(), Identity { member_id: 1, cluster_id: 2 }).unwrap();
+        is_the_services(&member, (0o700, 0o600));
+    }
+}
