@@ -347,13 +347,19 @@ impl Scheduler {
     /// has to run alone.
     fn fits(&self, at: usize, queue: u32, seats: u32) -> bool {
         let others = self.levels.iter().enumerate().filter(|(other, _)| *other != at);
-        let kept: u32 = others.map(|(_, level)| level.kept.saturating_sub(level.taken())).sum();
+        let kept: u32 = others.clone().map(|(_, level)| level.kept.saturating_sub(level.taken())).sum();
         // A queue with running requests leaves the last seats to other queues. So a new flow does not have to wait
         // until a seat is returned.
         let spare = if self.levels[at].runs(queue) { self.limit / SPARE_PART } else { 0 };
         let taken = self.in_use.saturating_add(self.unscheduled);
         let wanted = taken.saturating_add(kept).saturating_add(spare).saturating_add(seats);
-        let has_room = taken == 0 || wanted <= self.limit;
+        // Other levels may keep so many seats that the rest is never enough. A level then runs one request at a time,
+        // while the others use only what they keep. A request for most of all seats still waits to run alone.
+        let is_crowded_out = || {
+            let all_kept: u32 = others.map(|(_, level)| level.kept).sum();
+            self.levels[at].taken() == 0 && seats <= self.limit / 2 && taken.saturating_add(kept) <= all_kept
+        };
+        let has_room = taken == 0 || wanted <= self.limit || is_crowded_out();
         has_room && self.levels[at].may_take(seats)
     }
 

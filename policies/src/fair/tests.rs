@@ -120,6 +120,20 @@ fn seats_that_are_not_lendable_stay_free_for_their_level() {
 }
 
 #[test]
+fn a_level_is_not_starved_by_one_that_keeps_almost_all_seats() {
+    for shares in [100, 1000] {
+        let kept = policy::Level { lendable: Percent(0), ..level("kept", shares) };
+        let (now, mut scheduler) = (start(), Scheduler::new(&[kept, level("small", 5)], 200));
+        admit(&mut scheduler, now, entry(0, 1, 1));
+        let first = admit(&mut scheduler, now, entry(1, 1, 10));
+        let second = queue(&mut scheduler, now, entry(1, 2, 10));
+        admit(&mut scheduler, now, entry(0, 2, 1));
+        scheduler.finish(now, first);
+        assert_eq!(poll(&mut scheduler, now), [WakeOutcome::Admitted(second)], "{shares} shares");
+    }
+}
+
+#[test]
 fn the_last_seats_are_reserved_for_queues_without_any() {
     let (now, mut scheduler) = (start(), Scheduler::new(&[level("a", 1)], 64));
     let taken =
