@@ -13,6 +13,9 @@ use tokio::{
 /// Messages up to this size are not counted.
 pub(super) const SMALL: usize = 64 << 10;
 
+/// The most of a response that the gateway holds while it passes: the receive window of the response's stream.
+pub(super) const RESPONSE_WINDOW: usize = 1 << 20;
+
 /// Memory is counted in units of this size, so that a semaphore can count any amount.
 const UNIT: usize = 1 << 10;
 
@@ -78,6 +81,11 @@ impl MemoryReservation {
         permit.forget();
         self.units += units;
         Ok(())
+    }
+
+    /// Returns the limit if it is too low for `bytes` more, even if all other reservations end.
+    pub(crate) fn exceeded_limit(&self, bytes: usize) -> Option<usize> {
+        (self.units + bytes.div_ceil(UNIT) > self.memory.total).then(|| self.memory.total())
     }
 
     /// Frees all but `bytes`.

@@ -54,6 +54,13 @@ impl Refusal {
         Refusal { rule: "memory-limit".into(), reason: "memory", kind: RefusalKind::RetryAfter(Duration::from_secs(1)) }
     }
 
+    /// A list that is read in pages does not fit into the gateway's memory of `bytes_max`.
+    pub(crate) fn list_too_large(bytes_max: usize) -> Refusal {
+        let limit = Quantity(bytes_max as u64);
+        let text = format!("forebay: the range exceeds the gateway's --memory-limit of {limit}; read it with a limit");
+        Refusal { kind: RefusalKind::TooLarge(text), ..Refusal::no_memory() }
+    }
+
     /// Too many logins failed, so the client must wait before the next one.
     pub(crate) fn guesses(after: Duration) -> Refusal {
         Refusal { rule: "login-guesses".into(), reason: "guesses", kind: RefusalKind::RetryAfter(after) }

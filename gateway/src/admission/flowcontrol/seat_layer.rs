@@ -35,7 +35,7 @@ use crate::{
     admission::{
         Admission,
         active_policy::{LONG_SCANS, LONG_WRITES},
-        memory::{MemoryReservation, SMALL},
+        memory::{MemoryReservation, RESPONSE_WINDOW, SMALL},
         refusal::{Refusal, RefusalKind},
     },
     clock::now,
@@ -45,9 +45,6 @@ use crate::{
     },
     response,
 };
-
-/// The most of a response that the gateway holds while it passes: the receive window of the response's stream.
-const RESPONSE_WINDOW: usize = 1 << 20;
 
 /// A write of at least this size also takes seats for long writes: one for each multiple of this size.
 const LONG_WRITE: usize = 100 << 10;

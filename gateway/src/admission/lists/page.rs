@@ -13,7 +13,7 @@ use prost::encoding;
 
 use crate::{
     admission::{
-        memory::{MemoryReservation, OutOfMemory},
+        memory::{MemoryReservation, OutOfMemory, RESPONSE_WINDOW},
         refusal::Refusal,
     },
     protobuf::{FieldValue, fields, next_field},
@@ -90,8 +90,12 @@ pub(super) async fn read(
                 ));
             }
             let len = u32::from_be_bytes([a, b, c, d]) as usize;
+            // The page's response has a reservation too. Without this check, the list would wait for its own memory.
+            if let Some(limit) = reserved.exceeded_limit(len + RESPONSE_WINDOW) {
+                return Ok(Err(status_of(&Refusal::list_too_large(limit))));
+            }
             if let Err(OutOfMemory) = reserved.grow(len, wait_max).await {
-                return Ok(Err(out_of_memory()));
+                return Ok(Err(status_of(&Refusal::no_memory())));
             }
             let mut whole = BytesMut::with_capacity(len);
             whole.extend_from_slice(&prefix[PREFIX..]);
@@ -100,8 +104,8 @@ pub(super) async fn read(
     }
 }
 
-fn out_of_memory() -> HeaderMap {
-    Refusal::no_memory().response().into_parts().0.headers
+fn status_of(refusal: &Refusal) -> HeaderMap {
+    refusal.response().into_parts().0.headers
 }
 
 /// The response to the request for a page.

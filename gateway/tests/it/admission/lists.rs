@@ -46,6 +46,19 @@ async fn a_list_that_queues_too_long_is_refused() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_list_above_the_memory_limit_is_refused_without_a_wait_or_a_reason_to_retry() {
+    let setup = Setup::new(Store::new(700, 100_000, Duration::ZERO), Policy::builtin());
+    let part = setup.call(request(RANGE, RangeRequest { limit: 600, ..list() }.encode_to_vec())).await;
+    assert_eq!(part.status(), (0, String::new()));
+    drop(part);
+    let began = Instant::now();
+    let refused = setup.call(request(RANGE, list().encode_to_vec())).await;
+    let text = "forebay: the range exceeds the gateway's --memory-limit of 64MiB; read it with a limit";
+    assert_eq!(refused.status(), (EXHAUSTED, text.into()));
+    assert!(began.elapsed() < Duration::from_secs(1) && !refused.headers.contains_key("grpc-retry-pushback-ms"));
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_list_that_is_known_to_be_small_passes_as_it_came() {
     let setup = Setup::new(Store::new(10, 100, Duration::ZERO), Policy::builtin());
     for _ in 0..2 {
