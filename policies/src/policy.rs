@@ -237,7 +237,7 @@ impl Namespace {
         )
     }
 
-    /// Returns true if the namespace's clients may not call this method.
+    /// Returns true if the namespace's clients may not call this method at all. They may list alarms.
     pub fn refuses(&self, rpc: Rpc) -> bool {
         let is_about_keys = matches!(
             rpc,
@@ -256,7 +256,7 @@ impl Namespace {
                 | Rpc::Proclaim
                 | Rpc::Resign
         );
-        self.keys_only && !is_about_keys && !Namespace::is_shared(rpc)
+        self.keys_only && !is_about_keys && rpc != Rpc::Alarm && !Namespace::is_shared(rpc)
     }
 }
 

@@ -19,9 +19,10 @@ use forebay_policies::{Namespace, Rpc, prefix};
 use forebay_proto::{
     Error, KeyRange,
     etcdserverpb::{
-        Compare, DeleteRangeRequest, DeleteRangeResponse, LeaseTimeToLiveResponse, PutRequest, PutResponse,
-        RangeRequest, RangeResponse, RangeStreamResponse, RequestOp, ResponseOp, TxnRequest, TxnResponse, WatchRequest,
-        WatchResponse, request_op::Request, response_op::Response, watch_request::RequestUnion,
+        AlarmRequest, Compare, DeleteRangeRequest, DeleteRangeResponse, LeaseTimeToLiveResponse, PutRequest,
+        PutResponse, RangeRequest, RangeResponse, RangeStreamResponse, RequestOp, ResponseOp, TxnRequest, TxnResponse,
+        WatchRequest, WatchResponse, alarm_request::AlarmAction, request_op::Request, response_op::Response,
+        watch_request::RequestUnion,
     },
     mvccpb::KeyValue,
     v3electionpb::{
@@ -125,6 +126,11 @@ impl ClientNamespace {
                 resign.leader.iter_mut().for_each(|leader| this.leader_in(leader));
             }),
             Rpc::LeaseTimeToLive => Ok(message),
+            // Health checks list the alarms.
+            Rpc::Alarm if self.keys_only => match AlarmRequest::decode(message).map_err(grpc::malformed)? {
+                list if list.action == AlarmAction::Get as i32 => Ok(list.encode_to_vec().into()),
+                _ => Err(Error::PermissionDenied.into()),
+            },
             _ if Namespace::is_shared(rpc) || !self.keys_only => Ok(message),
             _ => Err(Error::PermissionDenied.into()),
         }
@@ -286,6 +292,15 @@ mod tests {
             let is_denied = rewritten.is_err_and(|status| status.code() == tonic::Code::PermissionDenied);
             assert_eq!(is_denied, namespace.refuses(rpc), "{rpc:?}");
         }
+    }
+
+    #[test]
+    fn alarms_may_only_be_listed() {
+        let passes = |action| {
+            let request = AlarmRequest { action, member_id: 1, alarm: 1 };
+            confined().rewrite_request(Rpc::Alarm, request.encode_to_vec().into()).is_ok()
+        };
+        assert_eq!([0, 1, 2, 3].map(passes), [true, false, false, false]);
     }
 
     #[test]
