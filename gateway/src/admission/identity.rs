@@ -17,6 +17,7 @@ use forebay_edge::{
     tls::{JsonTlsPeer, TlsPeer},
 };
 use forebay_policies::{ADMIN_LISTENER, Client, IdentitySource, Network, Policy};
+use forebay_proto::methods::WATCH;
 use http::{
     HeaderMap, HeaderName, Request,
     header::{AUTHORIZATION, USER_AGENT},
@@ -154,11 +155,13 @@ impl Identities {
             // As in etcd, the certificate of a JSON client is no user.
             None => common_name.clone().filter(|_| self.has_certificate_users && extensions.get::<TlsPeer>().is_some()),
         };
+        // A later policy applies to the new watchers of an open stream, and may use the agent.
+        let needs_agent = identity_rules.agents || request.uri().path() == WATCH;
         let client = Client {
             common_name,
             user,
             metadata,
-            agent: identity_rules.agents.then(|| agent(request.headers())).flatten(),
+            agent: needs_agent.then(|| agent(request.headers())).flatten(),
             listener: is_admin.then(|| Arc::from(ADMIN_LISTENER)),
             peer,
         };

@@ -35,7 +35,9 @@ impl WatchClient {
     async fn open(setup: &Setup) -> WatchClient {
         let (requests, body) = Writer::new();
         requests.send(create()).await;
-        let response = setup.gateway.api().call(from("10.0.0.1", with_body(WATCH, body))).await;
+        let mut request = from("10.0.0.1", with_body(WATCH, body));
+        request.headers_mut().insert("user-agent", "ci".parse().unwrap());
+        let response = setup.gateway.api().call(request).await;
         WatchClient { requests, responses: Reader::new(response.into_body()) }
     }
 
@@ -233,4 +235,15 @@ async fn a_client_that_leaves_while_its_watch_waits_for_the_rate_frees_its_place
     time::sleep(Duration::from_secs(5)).await;
     let mut next = WatchClient::open(&setup).await;
     assert!(!next.next().await.canceled && !next.create().await.canceled);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_new_rule_for_an_agent_applies_to_the_new_watchers_of_an_open_stream() {
+    let setup = Setup::new(Store::default(), watches("watches: 100"));
+    let mut client = WatchClient::open(&setup).await;
+    assert!(!client.next().await.canceled);
+    let rule = "{name: ci, matchingPrecedence: 1, priorityLevel: catch-all, mode: Enforce, \
+                match: {subjects: [agent=ci]}, limits: {watches: 1}}";
+    setup.gateway.admission().set_policy(policy(&format!("  flowRules:\n    - {rule}\n")));
+    assert_eq!([client.create().await.canceled, client.create().await.canceled], [false, true]);
 }
