@@ -53,9 +53,10 @@ pub fn quota(args: &[String]) -> Result<ExitCode, Problem> {
         return Ok(print(&text));
     }
     let quotas: Quotas = parse_json(&text)?;
-    for Quota { quota, .. } in quotas.quotas.iter().filter(|quota| quota.bytes_uncounted) {
+    for Quota { quota, mode, .. } in quotas.quotas.iter().filter(|quota| quota.bytes_uncounted) {
+        let effect = if mode == "Shadow" { "counted in Shadow mode" } else { "enforced" };
         print_error(&format!(
-            "warning: the bytes of quota {} are not enforced, because its keys are not mirrored\n",
+            "warning: the bytes of quota {} are not {effect}, because its keys are not mirrored\n",
             quota.escape_debug()
         ));
     }

@@ -154,7 +154,7 @@ impl TopClientsCollector {
         for quota in &self.shared.active_policy.load().policy.quotas {
             let enforced = f64::from(quota.mode == Mode::Enforce);
             self.quota_enforced.with_label_values(&[&*quota.name]).set(enforced);
-            let uncounted = f64::from(self.shared.are_bytes_uncounted(quota));
+            let uncounted = f64::from(quota.mode == Mode::Enforce && self.shared.are_bytes_uncounted(quota));
             self.quota_bytes_uncounted.with_label_values(&[&*quota.name]).set(uncounted);
         }
         let mut budgets: Vec<BudgetUsage> = self.shared.known_usage(&self.shared.active_policy.load().policy);

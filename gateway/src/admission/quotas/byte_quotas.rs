@@ -60,9 +60,10 @@ fn counts_bytes(quota: &Quota) -> bool {
 }
 
 impl AdmissionState {
-    /// Returns true if a quota should limit bytes, but neither the upstream nor a mirror counts them.
+    /// Returns true if a quota has a limit for bytes, but neither the upstream nor a mirror counts them.
     pub(crate) fn are_bytes_uncounted(&self, quota: &Quota) -> bool {
-        let is_own = quota.mode == Mode::Enforce && self.upstream_quotas.is_declined();
+        // The upstream is offered only the quotas that are enforced.
+        let is_own = quota.mode == Mode::Shadow || self.upstream_quotas.is_declined();
         is_own && counts_bytes(quota) && !self.byte_counts.can_count(quota)
     }
 }

@@ -38,6 +38,19 @@ impl Setup {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn the_operator_learns_that_a_shadow_quota_counts_nothing_without_a_mirror() {
+    for mirror in [None, Some(MirrorConfig::default())] {
+        let is_mirrored = mirror.is_some();
+        let config = with_quota("bytes: 100", "Shadow", mirror);
+        let (gateway, _) = crate::gateways::local_gateway(&config, FakeEtcd::new());
+        let page = crate::admission::page(&gateway, "quota").await;
+        let page = http_body_util::BodyExt::collect(page).await.unwrap().to_bytes();
+        let page: serde_json::Value = serde_json::from_slice(&page).unwrap();
+        assert_eq!(page["quotas"][0]["bytesUncounted"], !is_mirrored);
+    }
+}
+
 #[tokio::test]
 async fn a_full_budget_of_bytes_refuses_growth_and_nothing_else() {
     let etcd = FakeEtcd::new();
