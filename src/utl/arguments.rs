@@ -59,6 +59,12 @@ pub(super) fn read<S>(flags: &[Flag<S>], settings: &mut S, args: &[String]) -> R
     if help { Err(Failure::usage("missing arguments")) } else { Ok(rest) }
 }
 
+/// Warns about those flags that are set, because they have no effect on this command.
+pub(super) fn warn_if_set(flags: &[(&str, bool)]) {
+    let set: Vec<&str> = flags.iter().filter_map(|&(flag, is_set)| is_set.then_some(flag)).collect();
+    crate::report::warn_about_idle_flags("utl", &set);
+}
+
 /// Returns the single argument that a command needs.
 pub(super) fn single_path(what: &str, words: Vec<String>) -> Result<PathBuf, Failure> {
     match <[String; 1]>::try_from(words) {

@@ -5,7 +5,7 @@ use std::path::Path;
 use forebay_utl::{buckets, files};
 
 use super::{
-    arguments::read,
+    arguments::{read, warn_if_set},
     outcome::{CommandResult, Failure, Out, unknown},
 };
 use crate::flags::{
@@ -47,6 +47,9 @@ pub(super) fn run(args: &[String], out: Out<'_>) -> CommandResult {
     let Some((verb, words)) = words.split_first() else {
         return Err(Failure::usage(format!("dump-db needs a subcommand: {}", VERBS.join(", "))));
     };
+    if verb != "iterate-bucket" {
+        warn_if_set(&[("limit", settings.limit != 0)]);
+    }
     let wait = settings.timeout.to_std();
     match (verb.as_str(), words) {
         ("list-bucket", [path]) => {

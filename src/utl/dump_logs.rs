@@ -15,13 +15,10 @@ use forebay_utl::{
 };
 
 use super::{
-    arguments::{read, single_path},
+    arguments::{read, single_path, warn_if_set},
     outcome::{CommandResult, Failure, Out},
 };
-use crate::{
-    flags::table::{Flag, Slot},
-    report::warn_about_idle_flags,
-};
+use crate::flags::table::{Flag, Slot};
 
 /// The pause between two reads of a log with `--follow`.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -101,8 +98,7 @@ pub(super) fn run(args: &[String], shape: OutputFormat, out: Out<'_>) -> Command
         if part.start_snap.is_some() || settings.entry_type != Filter::DEFAULT || !settings.stream_decoder.is_empty() {
             return Err(Failure::usage("--start-snap, --entry-type and --stream-decoder are not supported with --raw"));
         }
-        let idle = [("follow", settings.follow), ("top", settings.top)].into_iter();
-        warn_about_idle_flags("utl", &idle.filter_map(|(flag, is_set)| is_set.then_some(flag)).collect::<Vec<_>>());
+        warn_if_set(&[("follow", settings.follow), ("top", settings.top), ("end-index", part.end_index != u64::MAX)]);
         let from = part.start_index.unwrap_or(0);
         return Ok(logs::raw(&part.wal_dir(), from, &mut |line| Ok(writeln!(out, "{line}")?))?);
     }
