@@ -289,6 +289,21 @@ impl Accounts {
         }
     }
 
+    /// Settles a request that was given up while it waited for a rate, and takes back its reservation of `requests`.
+    /// Otherwise clients that give up and try again would make the wait longer and longer.
+    pub fn withdraw(&mut self, now: Instant, policy: &Policy, receipt: Receipt) {
+        for key in receipt.accounts.into_iter().chain(receipt.shadow).flatten() {
+            let Some(rule) = policy.rules.iter().find(|rule| rule.key == key.0) else { continue };
+            let limits = if key.1 == TOTAL { &rule.total } else { &rule.limits };
+            if let Some(rate_limit) = limits.requests_limit(self.share(rule))
+                && let Some(account) = self.accounts.get_mut(&key)
+            {
+                account.requests.settle(now, rate_limit, 1, 0, DebtLimit::Burst);
+            }
+        }
+        self.settle(now, policy, receipt, 0);
+    }
+
     /// Charges load without a request to a flow, but not to the rule's total. Returns the time until the flow may have
     /// more load; `None` if its load is not limited.
     pub fn spend(&mut self, now: Instant, policy: &Policy, rule: RuleId, flow: u64, load: u64) -> Option<Duration> {

@@ -213,20 +213,26 @@ struct OpenWatch {
     admission: Admission,
     keys: KeyRange,
     receipt: Option<Receipt>,
+    waits_for_rate: bool,
     recorded: StreamId,
 }
 
 impl OpenWatch {
     fn new(admission: Admission, keys: KeyRange, receipt: Receipt, recorded: StreamId) -> OpenWatch {
         admission.0.watch_counts.lock().open(&keys);
-        OpenWatch { admission, keys, receipt: Some(receipt), recorded }
+        OpenWatch { admission, keys, receipt: Some(receipt), waits_for_rate: false, recorded }
     }
 }
 
 impl Drop for OpenWatch {
     fn drop(&mut self) {
         if let Some(receipt) = self.receipt.take() {
-            self.admission.0.accounts.lock().settle(now(), &self.admission.0.active_policy.load().policy, receipt, 0);
+            let (policy, mut accounts) =
+                (&self.admission.0.active_policy.load().policy, self.admission.0.accounts.lock());
+            match self.waits_for_rate {
+                true => accounts.withdraw(now(), policy, receipt),
+                false => accounts.settle(now(), policy, receipt, 0),
+            }
         }
         self.admission.0.watch_counts.lock().close(&self.keys);
         self.admission.0.reporter.recorder.close(self.recorded, now(), ActualCost::default());
@@ -346,13 +352,15 @@ impl WatchSession {
                 },
             };
             let recorded = shared.reporter.recorder.open(&entry, began);
-            let open = OpenWatch::new(self.admission.clone(), keys.clone(), receipt, recorded);
-            // The client may leave meanwhile. Dropping `open` then frees its place among the watches.
+            let mut open = OpenWatch::new(self.admission.clone(), keys.clone(), receipt, recorded);
+            // The client may leave meanwhile. Dropping `open` then frees its place among the watches, and its turn.
             if !wait.is_zero() {
                 shared.metrics.rate_wait.observe(wait.as_secs_f64());
+                open.waits_for_rate = true;
                 if !sleep_while(wait, has_same_rates).await {
                     continue;
                 }
+                open.waits_for_rate = false;
             }
             let flow = policy.policy.flow(class.rule, &request);
             let entry = SeatRequest { level: class.level, flow, seats: 1, bytes: 0, wait_max: super::WAIT_MAX };

@@ -124,6 +124,20 @@ async fn creates_over_a_rate_wait_and_do_not_fail() {
     assert!((Duration::from_millis(4900)..Duration::from_millis(5600)).contains(&took), "{took:?}");
 }
 
+#[tokio::test(start_paused = true)]
+async fn clients_that_give_up_waiting_for_a_rate_do_not_delay_the_next_one() {
+    let setup = Setup::new(Store::default(), watches("requests: 1/m, burst: 1"));
+    let began = Instant::now();
+    let watch = async || WatchClient::open(&setup).await.next().await;
+    assert!(!watch().await.canceled);
+    for _ in 0..20 {
+        time::timeout(Duration::from_secs(2), watch()).await.unwrap_err();
+        time::sleep(Duration::from_millis(10)).await;
+    }
+    assert!(!watch().await.canceled);
+    assert_eq!(began.elapsed().as_secs(), 60);
+}
+
 /// Returns how long a second create request waits under `limits`, while each of `changes` replaces them after `pause`.
 async fn wait_across_changes(limits: &str, pause: Duration, changes: &[&str]) -> Duration {
     let setup = Setup::new(Store::default(), watches(limits));
