@@ -6,7 +6,8 @@ use bytes::Bytes;
 use forebay_edge::{Body, Response, grpc};
 use forebay_policies::Quota;
 use forebay_proto::{
-    etcdserverpb::{RangeRequest, RangeResponse},
+    Error,
+    etcdserverpb::{RangeRequest, RangeResponse, RequestOp, TxnRequest, TxnResponse},
     methods::{Method, RANGE},
 };
 use futures::FutureExt as _;
@@ -110,12 +111,11 @@ impl<S: Handler> QuotaCaller<'_, S> {
 
     /// Returns how many of these keys exist at a revision.
     pub(super) async fn count_existing(&self, keys: &[&Bytes], revision: i64) -> Result<i64, ReadFailure> {
-        let mut existing = 0;
-        for txn in guard::read_keys(keys, revision) {
-            let ranges = guard::ranges(self.read_as_client(guard::TXN, &txn).await?).ok_or_else(invalid_response)?;
-            existing += ranges.iter().map(|range| range.count).sum::<i64>();
+        let mut reads = RangeReads::new(guard::read_keys(keys, revision));
+        while let Some(txn) = reads.next_txn() {
+            reads.add(self.read_as_client(guard::TXN, &txn).await)?;
         }
-        Ok(existing)
+        Ok(reads.ranges.iter().map(|range| range.count).sum())
     }
 
     /// Returns the size of an object with its key; 0 if there is none.
@@ -131,13 +131,54 @@ impl<S: Handler> QuotaCaller<'_, S> {
         &self,
         budgets: &[(&ObjectBudget, &[&Bytes])],
     ) -> Result<Vec<CountedBudget>, ReadFailure> {
-        let mut ranges = Vec::new();
+        let mut reads = RangeReads::new(guard::read_states(budgets));
         let keys: Vec<&Bytes> = budgets.iter().flat_map(|(_, keys)| keys.iter().copied()).collect();
-        for txn in guard::read_states(budgets) {
-            ranges.extend(guard::ranges(self.read(guard::TXN, &txn, &keys).await?).ok_or_else(invalid_response)?);
+        while let Some(txn) = reads.next_txn() {
+            reads.add(self.read(guard::TXN, &txn, &keys).await)?;
         }
         let keys: Vec<_> = budgets.iter().map(|(_, keys)| keys.len()).collect();
-        Ok(guard::parse_states(ranges, &keys).ok_or_else(invalid_response)?)
+        Ok(guard::parse_states(reads.ranges, &keys).ok_or_else(invalid_response)?)
+    }
+}
+
+/// Reads ranges in as few txns as the upstream's `--max-txn-ops` allows.
+struct RangeReads {
+    /// The operations that have no response yet.
+    ops: Vec<RequestOp>,
+    ops_max: usize,
+    ranges: Vec<RangeResponse>,
+}
+
+impl RangeReads {
+    fn new(ops: Vec<RequestOp>) -> RangeReads {
+        RangeReads { ops, ops_max: guard::OPS_MAX, ranges: Vec::new() }
+    }
+
+    fn next_len(&self) -> usize {
+        self.ops.len().min(self.ops_max)
+    }
+
+    fn next_txn(&self) -> Option<TxnRequest> {
+        let success = self.ops[..self.next_len()].to_vec();
+        (!success.is_empty()).then(|| TxnRequest { success, ..TxnRequest::default() })
+    }
+
+    /// Takes the answer to [`RangeReads::next_txn`].
+    fn add(&mut self, answer: Result<TxnResponse, ReadFailure>) -> Result<(), ReadFailure> {
+        let len = self.next_len();
+        match answer {
+            // A guard and its count must be read at one revision, so txns keep an even length.
+            Err(ReadFailure::Status(status))
+                if len > 2 && response::status_text(&status) == Error::TooManyOps.message() =>
+            {
+                self.ops_max = len.next_power_of_two() / 2;
+            }
+            answer => {
+                self.ranges.extend(guard::ranges(answer?).ok_or_else(invalid_response)?);
+                self.ops.drain(..len);
+            }
+        }
+        Ok(())
     }
 }
 

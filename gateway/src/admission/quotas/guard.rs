@@ -31,7 +31,7 @@ use crate::protobuf::{FieldValue, fields, next_field};
 pub(super) const TXN: &str = "/etcdserverpb.KV/Txn";
 
 /// Operations that an etcd accepts in a txn by default. Its flag `--max-txn-ops` changes the limit.
-const OPS_MAX: usize = 128;
+pub(super) const OPS_MAX: usize = 128;
 /// The field number of `TxnRequest.success`.
 const SUCCESS: u32 = 2;
 /// The field numbers of `RequestOp.request_put` and `RequestOp.request_txn`. `ResponseOp` uses the same ones.
@@ -59,26 +59,17 @@ pub(super) fn key_and_range_end(range: &KeyRange) -> (Bytes, Bytes) {
     (if *range == KeyRange::all() { Bytes::from_static(b"\0") } else { key }, range_end)
 }
 
-/// The txns that read the state of each budget, and which of its keys exist.
-pub(super) fn read_states(budgets: &[(&ObjectBudget, &[&Bytes])]) -> Vec<TxnRequest> {
-    in_txns(
-        budgets.iter().flat_map(|(budget, keys)| read_guard_ops(budget).into_iter().chain(count_key_ops(keys, LATEST))),
-    )
+/// The operations that read the state of each budget, and which of its keys exist.
+pub(super) fn read_states(budgets: &[(&ObjectBudget, &[&Bytes])]) -> Vec<RequestOp> {
+    let ops =
+        budgets.iter().flat_map(|(budget, keys)| read_guard_ops(budget).into_iter().chain(read_keys(keys, LATEST)));
+    ops.collect()
 }
 
-/// The txns that read which of these keys exist at a revision.
-pub(super) fn read_keys(keys: &[&Bytes], revision: i64) -> Vec<TxnRequest> {
-    in_txns(count_key_ops(keys, revision))
-}
-
-fn count_key_ops(keys: &[&Bytes], revision: i64) -> impl Iterator<Item = RequestOp> {
+/// The operations that read which of these keys exist at a revision.
+pub(super) fn read_keys(keys: &[&Bytes], revision: i64) -> Vec<RequestOp> {
     let count = move |key: &&Bytes| RangeRequest { revision, ..count_of(&KeyRange::Key((*key).clone())) };
-    keys.iter().map(move |key| RequestOp { request: Some(Request::RequestRange(count(key))) })
-}
-
-fn in_txns(ops: impl Iterator<Item = RequestOp>) -> Vec<TxnRequest> {
-    let ops: Vec<RequestOp> = ops.collect();
-    ops.chunks(OPS_MAX).map(|ops| TxnRequest { success: ops.to_vec(), ..TxnRequest::default() }).collect()
+    keys.iter().map(move |key| RequestOp { request: Some(Request::RequestRange(count(key))) }).collect()
 }
 
 /// Reads the responses to [`read_states`]. `keys` is the number of keys for each budget.

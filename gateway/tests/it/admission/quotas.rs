@@ -48,6 +48,8 @@ struct Keys {
     denied: usize,
     /// If set, calls take random times, so they overtake each other.
     jitter: Option<StdRng>,
+    /// If set, a txn may have at most this many operations in its first branch.
+    ops_max: Option<usize>,
 }
 
 fn is_result(compare: &Compare, order: Ordering) -> bool {
@@ -162,7 +164,12 @@ impl TxnStore {
         match path {
             PUT => grpc::reply_message(&keys.put(&PutRequest::decode(message).unwrap(), next)),
             DELETE => grpc::reply_message(&keys.delete(&DeleteRangeRequest::decode(message).unwrap())),
-            TXN => grpc::reply_message(&keys.txn(&TxnRequest::decode(message).unwrap(), next)),
+            TXN => match TxnRequest::decode(message).unwrap() {
+                txn if keys.ops_max.is_some_and(|max| txn.success.len() > max) => {
+                    grpc::refuse(Error::TooManyOps.into())
+                }
+                txn => grpc::reply_message(&keys.txn(&txn, next)),
+            },
             _ => grpc::reply_message(&keys.range(&RangeRequest::decode(message).unwrap())),
         }
     }
@@ -248,6 +255,19 @@ async fn many_writers_through_many_gateways_meet_the_limit_exactly() {
     let created: usize = join_all(writers).await.into_iter().sum();
     assert_eq!(created, store.0.lock().counted());
     assert_eq!(created, 100);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_quota_works_with_an_upstream_that_allows_few_operations_in_a_txn() {
+    for ops_max in [2, 5, 16] {
+        let store = TxnStore::default();
+        store.0.lock().ops_max = Some(ops_max);
+        let api = gateway(&store, objects(2 * ops_max as u32, "")).api();
+        for (write, code) in [0, 0, 8].into_iter().enumerate() {
+            let txn = puts_of(&(0..ops_max).map(|key| format!("/q/{write}/{key}")).collect::<Vec<_>>());
+            assert_eq!(call(&api, request(TXN, txn)).await.status().0, code, "write {write} of {ops_max} puts");
+        }
+    }
 }
 
 #[tokio::test(start_paused = true)]
