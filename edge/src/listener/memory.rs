@@ -193,6 +193,13 @@ impl RequestMemory {
         self.keep(permit)
     }
 
+    /// Like [`RequestMemory::hold`], for a copy of data whose memory is freed only after the copy is made. It reserves
+    /// less than `bytes` if it would otherwise wait for that memory.
+    pub async fn hold_beside_own(&self, bytes: usize) -> MemoryPermit {
+        let Some(exchange) = &self.exchange else { return MemoryPermit::default() };
+        self.hold(exchange.fitting_beside_own(self.needed_for(bytes)) / self.factor).await
+    }
+
     fn counted(&self, bytes: usize) -> Option<(&Arc<ExchangeMemory>, MemoryShare)> {
         let bytes = self.needed_for(bytes);
         let exchange = self.exchange.as_ref().filter(|_| bytes > SHORT)?;
@@ -329,6 +336,12 @@ impl RequestMemory {
         let connection =
             super::connection_limiter::ConnectionLimiter::new(limits).take(std::net::Ipv4Addr::LOCALHOST.into());
         RequestMemory::new(connection.expect("the first connection gets a permit"))
+    }
+
+    /// The memory of another request on the same connection.
+    #[must_use]
+    pub fn of_another_request(&self) -> RequestMemory {
+        RequestMemory::new(self.exchange.as_ref().expect("the request came from a listener").connection.clone())
     }
 
     fn budget(&self) -> &budget::MemoryBudget {

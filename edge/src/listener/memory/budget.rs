@@ -136,6 +136,14 @@ impl ExchangeMemory {
         self.connection.budget()
     }
 
+    /// Returns `bytes` if they fit into the shared half beside what this request has. Otherwise returns the size of the
+    /// largest reservation that may use the other half.
+    pub(super) fn fitting_beside_own(&self, bytes: usize) -> usize {
+        let (budget, own) = (self.budget(), self.reserved_units.load(Ordering::Relaxed));
+        let fits = budget.share_of(bytes).units as usize + own <= budget.units[LARGE];
+        if fits { bytes } else { bytes.min(2 * budget.units[LARGE] / LARGE_PART * UNIT) }
+    }
+
     /// Reserves memory if there is enough now.
     pub(super) fn try_reserve(self: &Arc<Self>, share: MemoryShare, may_use_reserve: bool) -> Option<ReservedUnits> {
         // A small reservation may use either half.

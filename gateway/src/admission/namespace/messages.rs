@@ -18,8 +18,7 @@ use tokio::time;
 
 use crate::{admission::WAIT_MAX, request::call::CallFailure};
 
-/// The most memory that is reserved for one message, so that it need not wait for what its own source has reserved.
-/// With the default budget, such a reservation leaves half of it to shorter messages.
+/// The most memory that is reserved for one message. With the default budget, two such messages fit.
 const RESERVED_MAX: usize = 32 << 20;
 
 /// Rewrites each message of a response while it passes. A message waits for its memory. If that takes long and
@@ -64,7 +63,7 @@ impl<R: FnMut(Bytes) -> Result<Bytes, CallFailure>> MessageRewriter<R> {
             // A response that is collected for JSON has memory for all of it.
             if let Some(len) = len.filter(|_| self.permit.is_none() && !self.memory.is_collecting()) {
                 let wait_max = if self.may_refuse { WAIT_MAX } else { Duration::MAX };
-                self.permit = time::timeout(wait_max, self.memory.hold(len.min(RESERVED_MAX))).await.ok();
+                self.permit = time::timeout(wait_max, self.memory.hold_beside_own(len.min(RESERVED_MAX))).await.ok();
                 if self.permit.is_none() {
                     (self.body, self.buffer) = Default::default();
                     return Ok(Some(Frame::trailers(grpc::trailers(&MemoryExhausted.into()))));
@@ -110,15 +109,26 @@ mod tests {
 
     use super::*;
 
+    /// Rewrites a message of 1 MiB that arrives in pieces.
+    async fn first_frame(memory: &RequestMemory) -> Frame<Bytes> {
+        let message = grpc::framed(&vec![7; 1 << 20]);
+        let frames: Vec<_> = message.chunks(1 << 14).map(|piece| Frame::data(message.slice_ref(piece))).collect();
+        let body = Body::new(StreamBody::new(stream::iter(frames.into_iter().map(Ok::<_, BoxError>))));
+        each_message(body, memory.clone(), true, Ok).frame().await.unwrap().unwrap()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_message_does_not_wait_for_the_memory_of_its_source() {
+        let memory = RequestMemory::with_budget(2 << 20);
+        let _of_source = memory.try_hold(1 << 20).unwrap();
+        assert!(first_frame(&memory).await.is_data());
+    }
+
     #[tokio::test(start_paused = true)]
     async fn a_collected_message_keeps_its_memory_until_it_is_sent() {
         let memory = RequestMemory::with_budget(2 << 20);
-        let respond = async || {
-            let message = grpc::framed(&vec![7; 1 << 20]);
-            let frames: Vec<_> = message.chunks(1 << 14).map(|piece| Frame::data(message.slice_ref(piece))).collect();
-            let body = Body::new(StreamBody::new(stream::iter(frames.into_iter().map(Ok::<_, BoxError>))));
-            each_message(body, memory.clone(), true, Ok).frame().await.unwrap().unwrap()
-        };
+        // Each response is that of another request.
+        let respond = async || first_frame(&memory.of_another_request()).await;
         let unsent = respond().await.into_data().unwrap();
         assert_eq!((unsent.len(), memory.taken()), (PREFIX + (1 << 20), 1 << 20));
         assert_eq!(grpc::code(respond().await.trailers_ref().unwrap()), Some(Code::ResourceExhausted));
