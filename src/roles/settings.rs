@@ -21,13 +21,26 @@ pub(super) fn member_limits(config: &ServerConfig) -> ListenerLimits {
     if let Some(files) = getrlimit(Resource::Nofile).current.filter(|files| *files < limits.max_connections as u64) {
         tracing::warn!(files, "the limit of open files allows only few connections; raise it with ulimit -n");
     }
-    match forebay_server::memory_limit(config.member.memory_limit) {
+    let limits = match forebay_server::memory_limit(config.member.memory_limit) {
         0 => limits,
         memory => ListenerLimits {
             max_answer_bytes: limits.max_answer_bytes.min(usize::try_from(memory / 8).unwrap_or(usize::MAX)),
             max_resident_bytes: Some(memory / 100 * forebay_server::DELAY_MESSAGES_PERCENT),
             ..limits
         },
+    };
+    warn_about_request_limit(config.member.max_message_bytes(), &limits);
+    limits
+}
+
+/// Warns if a request of the allowed size does not fit into the memory of a listener.
+fn warn_about_request_limit(allowed: usize, limits: &ListenerLimits) {
+    let possible = limits.max_answer_bytes;
+    if allowed > possible {
+        tracing::warn!(
+            possible,
+            "--max-request-bytes is more than a listener can receive; larger requests are refused"
+        );
     }
 }
 
@@ -69,6 +82,9 @@ pub(super) fn gateway_http(config: &GatewayConfig) -> HttpOptions {
 /// Returns the connection limits of a gateway.
 pub(super) fn gateway_limits(config: &GatewayConfig) -> ListenerLimits {
     let limits = with_keepalive(limits(config.max_concurrent_streams), config.grpc_keepalive);
+    if !config.serves_as_proxy {
+        warn_about_request_limit(config.max_request_bytes, &limits);
+    }
     ListenerLimits {
         max_connections: config.max_connections,
         max_connections_per_source: config.max_connections_per_address,
