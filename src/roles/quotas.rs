@@ -54,15 +54,23 @@ pub async fn keep_in_sync(member: Member, mut file: PolicyFile, mut policy: Poli
         match member.store_quotas(name, &enforced).await {
             Ok(()) => {
                 tracing::info!(policy = name, quotas = enforced.len(), "quotas are enforced");
-                if !policy.namespaces.is_empty() {
-                    tracing::warn!(
-                        policy = name,
-                        "namespaces need a gateway; this member does not confine its clients"
-                    );
-                }
+                warn_about_gateway_features(name, &policy);
                 stored = Some(policy.clone());
             }
             Err(status) => tracing::warn!(policy = name, error = status.message(), "cannot store the quotas yet"),
         }
+    }
+}
+
+/// Warns about the parts of a policy that a member does not apply.
+fn warn_about_gateway_features(name: &str, policy: &Policy) {
+    if !policy.namespaces.is_empty() {
+        tracing::warn!(policy = name, "namespaces need a gateway; this member does not confine its clients");
+    }
+    if policy.rules.iter().any(|rule| !rule.is_ours()) {
+        tracing::warn!(policy = name, "flow rules need a gateway; this member does not limit its clients");
+    }
+    if policy.quotas.iter().any(|quota| quota.mode == Mode::Shadow) {
+        tracing::warn!(policy = name, "quotas in Shadow mode need a gateway; this member does not count for them");
     }
 }

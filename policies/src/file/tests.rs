@@ -411,6 +411,22 @@ fn subjects_and_limits_that_never_apply_cause_warnings() {
 }
 
 #[test]
+fn limits_that_some_of_their_requests_escape_cause_warnings() {
+    for (matches, limits, wanted) in [
+        ("rpcs: [Range]", "objects: 9", &["evades this limit with RangeStream"][..]),
+        ("rpcs: [Range, RangeStream]", "objects: 9", &[]),
+        ("rpcs: [Watch], touching: [/a/]", "load: 1MiB/s", &["does not cover the history"]),
+        ("rpcs: [Watch]", "load: 1MiB/s", &[]),
+        ("rpcs: [Lock, Unlock]", "requests: 1/s", &["do not apply to Unlock"]),
+    ] {
+        let rule = format!("{{name: r, matchingPrecedence: 1, match: {{{matches}}}, limits: {{{limits}}}}}");
+        let found = warnings(&spec(&format!("  flowRules:\n    - {rule}")));
+        let are_wanted = found.iter().zip(wanted).all(|(found, wanted)| found.contains(wanted));
+        assert!(found.len() == wanted.len() && are_wanted, "{rule}: {found:?}");
+    }
+}
+
+#[test]
 fn plain_numbers_as_names_and_tabs_in_a_continued_list_are_read_as_in_the_first_release() {
     let lines = "  identity: [authUser,\n\t\tpeerIP]\n  quotas:\n    - {name: 1.10, prefix: 2024, hard: {objects: 1}}";
     let policy = load(&spec(lines)).unwrap_or_else(|problems| panic!("{problems:#?}")).policy;

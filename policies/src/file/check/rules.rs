@@ -158,7 +158,7 @@ fn limits(limits: &Limits, position: &CheckPosition, findings: &mut Findings) {
     }
 }
 
-/// Warns about limits on streams, watches and txns in a rule that matches none.
+/// Warns about limits in a rule that does not match the requests which they are meant for.
 fn without_effect(limits: &Limits, matches: &Match, position: &CheckPosition, findings: &mut Findings) {
     let excludes = |wanted: fn(&Rpc) -> bool| !matches.rpcs.is_empty() && !matches.rpcs.iter().any(wanted);
     if limits.watches.is_some() && excludes(|rpc| *rpc == Rpc::Watch) {
@@ -167,9 +167,23 @@ fn without_effect(limits: &Limits, matches: &Match, position: &CheckPosition, fi
     if limits.txn_objects.is_some() && excludes(|rpc| *rpc == Rpc::Txn) {
         findings.warn(&position.key("txnObjects"), "this limit has no effect: the rule does not match Txn");
     }
+    for rpc in matches.rpcs.iter().filter(|rpc| matches!(rpc, Rpc::Unlock | Rpc::Resign)) {
+        findings.warn(position, format!("these limits do not apply to {rpc}, because other clients wait for it"));
+    }
+    let has_keys = !(matches.keys.is_empty() && matches.touching.is_empty());
+    if limits.load.is_some() && has_keys && matches.rpcs == [Rpc::Watch] {
+        findings
+            .warn(&position.key("load"), "this limit does not cover the history that watches read")
+            .hint("that counts under the rule of their stream, so limit it in a rule without keys");
+    }
+    if limits.objects.is_some() && matches.rpcs.contains(&Rpc::Range) && excludes(|rpc| *rpc == Rpc::RangeStream) {
+        findings
+            .warn(&position.key("objects"), "a client of etcd 3.7 evades this limit with RangeStream")
+            .hint("add RangeStream to match.rpcs");
+    }
     if limits.streams.is_some() && excludes(|rpc| rpc.work() == Work::Stream) {
         findings.warn(&position.key("streams"), "this limit has no effect: none of the rule's methods opens a stream");
-    } else if limits.streams.is_some() && !(matches.keys.is_empty() && matches.touching.is_empty()) {
+    } else if limits.streams.is_some() && has_keys {
         findings
             .warn(&position.key("streams"), "this limit has no effect: a stream has no keys when it is opened")
             .hint("use `watches`, or limit streams in a rule without keys");
