@@ -29,6 +29,7 @@ struct Quota {
     warn_at_percent: u64,
     #[serde(default)]
     bytes_uncounted: bool,
+    shadow_refused: Option<u64>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -59,6 +60,14 @@ pub fn quota(args: &[String]) -> Result<ExitCode, Problem> {
             "warning: the bytes of quota {} are not {effect}, because its keys are not mirrored\n",
             quota.escape_debug()
         ));
+    }
+    for Quota { quota, shadow_refused, .. } in &quotas.quotas {
+        if let Some(writes @ 1..) = shadow_refused {
+            print_error(&format!(
+                "quota {} is in Shadow mode; writes that it would have refused: {writes}\n",
+                quota.escape_debug()
+            ));
+        }
     }
     let mut table = Table::new(&["RULE", "PREFIX", "RESOURCE", "USED", "HARD", "%", "STATE"]);
     for budget in &quotas.budgets {

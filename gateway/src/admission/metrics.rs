@@ -122,6 +122,11 @@ impl AdmissionMetrics {
         sum_of(&self.shadow_refused, rule)
     }
 
+    /// The number of writes that a quota in Shadow mode would have refused.
+    pub(crate) fn shadow_refused_by_quota(&self, quota: &str) -> u64 {
+        self.shadow_refused.with_label_values(&[quota, "quota"]).get()
+    }
+
     /// Sets the gauges of the seats for one kind of request.
     pub(crate) fn set_seats(&self, kind: &'static str, (limit, taken): (u32, u32)) {
         self.seats.with_label_values(&[kind, "limit"]).set(limit.into());

@@ -351,6 +351,7 @@ impl WatchSession {
                     }
                 },
             };
+            policy.admit(class.rule);
             let recorded = shared.reporter.recorder.open(&entry, began);
             let mut open = OpenWatch::new(self.admission.clone(), keys.clone(), receipt, recorded);
             // The client may leave meanwhile. Dropping `open` then frees its place among the watches, and its turn.

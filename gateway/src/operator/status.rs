@@ -113,6 +113,7 @@ impl AdmissionState {
                 "warnAtPercent": quota.warn_at.0,
                 "hardObjects": quota.hard.objects,
                 "hardObjectBytes": quota.hard.object_bytes,
+                "shadowRefused": (quota.mode == Mode::Shadow).then(|| self.metrics.shadow_refused_by_quota(&quota.name)),
                 "bytesUncounted": self.are_bytes_uncounted(quota),
             })
         });

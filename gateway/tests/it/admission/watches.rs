@@ -260,4 +260,5 @@ async fn a_new_rule_for_an_agent_applies_to_the_new_watchers_of_an_open_stream()
                 match: {subjects: [agent=ci]}, limits: {watches: 1}}";
     setup.gateway.admission().set_policy(policy(&format!("  flowRules:\n    - {rule}\n")));
     assert_eq!([client.create().await.canceled, client.create().await.canceled], [false, true]);
+    assert_eq!(setup.metric_of("forebay_admission_admitted_total", "ci"), 1.0);
 }
