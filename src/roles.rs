@@ -77,7 +77,8 @@ pub async fn up(config: ServerConfig) -> anyhow::Result<RoleExit> {
     };
     let traces = Traces::start(config.tracing.as_ref())?;
     let upstream = Upstream::Local(traces.of("forebay.server", member.api()));
-    let gateway = Gateway::new(&gateway_config, upstream, Metrics::new(&registry)?);
+    let own_upstream = Upstream::Local(member.root_api());
+    let gateway = Gateway::with_own_upstream(&gateway_config, upstream, own_upstream, Metrics::new(&registry)?);
     let probes = Arc::new(MemberProbes::new(member.clone(), registry.clone()));
     let mut ports = serve(
         bound,

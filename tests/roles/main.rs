@@ -18,6 +18,7 @@ mod pages;
 mod peers;
 mod pki;
 mod proxies;
+mod quotas;
 mod rights;
 mod role;
 mod samples;

@@ -25,6 +25,7 @@ use forebay_proto::{
         watch_request::RequestUnion,
     },
     mvccpb::KeyValue,
+    quotas::HOLD,
     v3electionpb::{
         CampaignRequest, CampaignResponse, LeaderKey, LeaderRequest, LeaderResponse, ProclaimRequest, ResignRequest,
     },
@@ -57,6 +58,10 @@ pub(super) fn confine(
     request: &mut HttpRequest,
     message_bytes_max: usize,
 ) -> Result<Option<Bytes>, Status> {
+    // The upstream would apply a gateway's quotas to keys outside the prefix. That gateway now enforces them itself.
+    if request.uri().path() == HOLD {
+        return Err(Status::unimplemented("forebay: a client in a namespace cannot store quotas"));
+    }
     if let Some(message) = message {
         let message = namespace.rewrite_request(rpc, message)?;
         *request.body_mut() = Body::full(grpc::framed(&message));

@@ -83,7 +83,12 @@ pub struct Credentials {
     token: Option<HeaderValue>,
     /// The common name in a verified client certificate.
     common_name: Option<Box<str>>,
+    is_in_process: bool,
 }
+
+/// Marks a request that this process makes in its own name, with the role root. No client can send an extension.
+#[derive(Clone, Copy)]
+pub(crate) struct InProcess;
 
 /// The JSON API sets this header. The certificate of such a connection can be a proxy's, so it does not identify the
 /// user.
@@ -97,6 +102,7 @@ impl Credentials {
         Credentials {
             token: token.cloned(),
             common_name: tls.and_then(|tls| tls.common_name.as_deref()).map(Box::from),
+            is_in_process: extensions.get::<InProcess>().is_some(),
         }
     }
 
@@ -250,6 +256,7 @@ impl Auth {
         match (&credentials.token, &credentials.common_name) {
             (Some(token), _) => self.by_token(token),
             (None, Some(name)) if self.client_cert_auth => IdentityLookup::As(Caller::new(&**name, self.revision())),
+            (None, _) if credentials.is_in_process => IdentityLookup::As(self.root()),
             (None, _) => IdentityLookup::As(Caller::nobody()),
         }
     }

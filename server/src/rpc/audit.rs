@@ -11,7 +11,7 @@ use forebay_proto::methods::RequiredRights;
 use tonic::{Code, Status};
 
 use crate::{
-    auth::{AuditLog, IdentityLookup},
+    auth::{AuditLog, IdentityLookup, InProcess},
     member::Member,
 };
 
@@ -26,7 +26,10 @@ pub(super) struct AuditLine {
 impl AuditLine {
     /// Creates the line for a call. Returns `None` if calls of this kind are not logged.
     pub(super) fn of(member: &Member, request: &Request, need: RequiredRights) -> Option<AuditLine> {
-        if !matches!(need, RequiredRights::Admin | RequiredRights::Apply) {
+        // The gateway in this process asks for the usage of its quotas every few seconds.
+        if !matches!(need, RequiredRights::Admin | RequiredRights::Apply)
+            || request.extensions().get::<InProcess>().is_some()
+        {
             return None;
         }
         let credentials = Member::credentials(request);

@@ -32,7 +32,7 @@ use futures::{
 use http::HeaderMap;
 use tonic::{Code, Status};
 
-use crate::member::Member;
+use crate::{auth::InProcess, member::Member};
 
 /// The API of the member.
 pub(crate) struct Rpc {
@@ -43,6 +43,17 @@ impl Member {
     /// The API that listeners serve.
     pub fn api(&self) -> Api {
         Api::new(Rpc { member: self.clone() })
+    }
+
+    /// The API for calls that this process makes in its own name. They have the role root, so no client's request may
+    /// reach it.
+    pub fn root_api(&self) -> Api {
+        let api = self.api();
+        Api::new(move |mut request: Request| {
+            request.extensions_mut().insert(InProcess);
+            let api = api.clone();
+            async move { api.call(request).await }
+        })
     }
 }
 

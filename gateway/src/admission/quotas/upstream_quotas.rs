@@ -17,7 +17,10 @@ use tokio::time;
 use tonic::{Code, Status};
 
 use super::BudgetUsage;
-use crate::{admission::Admission, own_calls::gateway_client::GatewayClient};
+use crate::{
+    admission::Admission,
+    own_calls::{gateway_client::GatewayClient, identity::denial},
+};
 
 /// The time between two requests to the upstream.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
@@ -122,7 +125,8 @@ impl Admission {
                     // An etcd does not know the method, and a cluster of ours may deny the gateway permission. The
                     // gateway enforces the quotas then.
                     Err(status) if status.code() != Code::Unavailable => {
-                        self.0.upstream_quotas.clear(status.code() == Code::Unimplemented);
+                        let is_declined = status.code() == Code::Unimplemented || denial(status.message()).is_some();
+                        self.0.upstream_quotas.clear(is_declined);
                         if status.code() != Code::Unimplemented && !std::mem::replace(&mut has_warned, true) {
                             tracing::warn!(
                                 error = status.message(),

@@ -1,0 +1,110 @@
+//! Tests that quotas apply, or that the operator learns why not, however the roles are put together.
+
+use std::{
+    path::Path,
+    time::{Duration, Instant},
+};
+
+use crate::role::{Role, forebay, single_member_flags};
+
+const WAIT_MAX: Duration = Duration::from_secs(60);
+
+fn write_policy(dir: &Path, quota: &str) {
+    let head = "apiVersion: forebay.dev/v1beta1\nkind: TrafficPolicy\nspec:\n  mode: Enforce\n  quotas:\n";
+    std::fs::write(dir.join("new.yaml"), format!("{head}    - {{name: small, prefix: /a/, {quota}}}\n")).unwrap();
+    std::fs::rename(dir.join("new.yaml"), dir.join("policy.yaml")).unwrap();
+}
+
+fn ctl(dir: &Path, at: &Role, words: &str) -> Result<String, String> {
+    forebay(dir, &format!("ctl --endpoints=127.0.0.1:{} --dial-timeout=60s --command-timeout=60s {words}", at.port))
+}
+
+fn report(dir: &Path, at: &Role) -> String {
+    forebay(dir, &format!("quota --output=json --endpoint=127.0.0.1:{}", at.port)).unwrap()
+}
+
+/// Waits until `forebay quota` prints this text.
+fn wait_for_report(dir: &Path, at: &Role, text: &str) {
+    let began = Instant::now();
+    loop {
+        let report = report(dir, at);
+        if report.replace(char::is_whitespace, "").contains(text) {
+            return;
+        }
+        assert!(began.elapsed() < WAIT_MAX, "{text} is not in {report}");
+        std::thread::sleep(Duration::from_millis(100));
+    }
+}
+
+fn gateway(dir: &Path, name: &str, upstream: &Role, flag: &str) -> Role {
+    let args = [format!("--endpoints=127.0.0.1:{}", upstream.port), "--mirror=off".to_owned(), flag.to_owned()];
+    let mut gateway = Role::spawn(dir, name, "gateway", "http", &args);
+    gateway.ready();
+    gateway
+}
+
+#[test]
+fn up_enforces_a_quota_that_is_changed_while_auth_is_enabled() {
+    let scratch = tempfile::tempdir().unwrap();
+    let dir = scratch.path();
+    write_policy(dir, "hard: {objects: 1000}");
+    let mut args = single_member_flags(&dir.join("data"));
+    args.extend(["--policy=policy.yaml", "--bcrypt-cost=4"].map(str::to_owned));
+    let up = Role::start_plain(dir, "up", &args);
+    for words in [
+        "user add root:secret",
+        "user add alice:secret",
+        "role add a",
+        "role grant-permission a readwrite /a/ --prefix",
+        "user grant-role alice a",
+        "auth enable",
+    ] {
+        ctl(dir, &up, words).expect(words);
+    }
+    ctl(dir, &up, "--user=alice:secret put /a/1 v").unwrap();
+    write_policy(dir, "hard: {objects: 1000, bytes: 10}");
+    wait_for_report(dir, &up, r#""resource":"bytes""#);
+    assert!(ctl(dir, &up, "--user=alice:secret put /a/2 large").unwrap_err().contains("quota small exceeded"));
+    assert!(ctl(dir, &up, "--user=alice:secret get /b").unwrap_err().contains("permission denied"));
+    assert!(ctl(dir, &up, "get /a/1").unwrap_err().contains("user name is empty"));
+
+    // A gateway without a user cannot store its quotas.
+    wait_for_report(dir, &gateway(dir, "anonymous", &up, "--policy=policy.yaml"), r#""bytesUncounted":true"#);
+}
+
+#[test]
+fn the_quota_of_a_gateway_in_a_namespace_applies_to_the_keys_of_its_own_clients() {
+    let scratch = tempfile::tempdir().unwrap();
+    let dir = scratch.path();
+    write_policy(dir, "hard: {objects: 1, bytes: 1000}");
+    let member = Role::member(dir, &dir.join("data"), "http", &[]);
+    let inner = gateway(dir, "inner", &member, "--namespace=team/");
+    let outer = gateway(dir, "outer", &inner, "--policy=policy.yaml");
+    // This shows that the offer of the quotas got its answer.
+    wait_for_report(dir, &outer, r#""bytesUncounted":true"#);
+    for (at, key) in [(&member, "/a/1"), (&member, "/a/2"), (&outer, "/a/1")] {
+        ctl(dir, at, &format!("put {key} v")).expect(key);
+    }
+    assert!(ctl(dir, &outer, "put /a/2 v").unwrap_err().contains("quota small exceeded"));
+}
+
+#[test]
+fn a_quota_in_shadow_mode_reports_its_refusals_on_a_gateway_and_a_warning_on_a_member() {
+    let scratch = tempfile::tempdir().unwrap();
+    let dir = scratch.path();
+    write_policy(dir, "mode: Shadow, hard: {objectBytes: 6}");
+    let member = Role::member(dir, &dir.join("data"), "http", &["--policy=policy.yaml"]);
+    let gateway = gateway(dir, "gateway", &member, "--policy=policy.yaml");
+    let has_counted = || {
+        let report: serde_json::Value = serde_json::from_str(&report(dir, &gateway)).unwrap();
+        report["quotas"][0]["shadowRefused"].as_u64().unwrap() > 0
+    };
+    assert!(!has_counted());
+    let began = Instant::now();
+    // A write is not counted if the size of its old object is not read in time.
+    while !has_counted() || !member.log_text().contains("quotas in Shadow mode need a gateway") {
+        assert!(began.elapsed() < WAIT_MAX, "{}", member.log_text());
+        ctl(dir, &gateway, &format!("put /a/{} large", began.elapsed().as_nanos())).unwrap();
+    }
+    assert!(!member.log_text().contains("flow rules need a gateway"));
+}
