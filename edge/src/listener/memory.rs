@@ -182,8 +182,18 @@ impl RequestMemory {
 
     /// Reserves memory as soon as there is enough, in the order of the calls.
     pub async fn hold(&self, bytes: usize) -> MemoryPermit {
+        self.hold_share(bytes, |_, share| share).await
+    }
+
+    /// Like [`RequestMemory::hold`], for a copy that keeps the memory of its source. Both together take at most the half
+    /// of the budget that large messages can use, because the copy would otherwise wait for its source.
+    pub async fn hold_beside_own(&self, bytes: usize) -> MemoryPermit {
+        self.hold_share(bytes, ExchangeMemory::beside_own).await
+    }
+
+    async fn hold_share(&self, bytes: usize, adjust: fn(&ExchangeMemory, MemoryShare) -> MemoryShare) -> MemoryPermit {
         let Some((exchange, share)) = self.counted(bytes) else { return MemoryPermit::default() };
-        let budget = exchange.budget();
+        let (budget, share) = (exchange.budget(), adjust(exchange, share));
         let _waiting = WaiterCount::of(&budget.waiting);
         let permit = MemoryPermit::of(exchange.reserve(share).await);
         if let Some(gate) = &budget.gate {
@@ -191,13 +201,6 @@ impl RequestMemory {
             gate.pass(self.needed_for(bytes) as u64).await;
         }
         self.keep(permit)
-    }
-
-    /// Like [`RequestMemory::hold`], for a copy of data whose memory is freed only after the copy is made. It reserves
-    /// less than `bytes` if it would otherwise wait for that memory.
-    pub async fn hold_beside_own(&self, bytes: usize) -> MemoryPermit {
-        let Some(exchange) = &self.exchange else { return MemoryPermit::default() };
-        self.hold(exchange.fitting_beside_own(self.needed_for(bytes)) / self.factor).await
     }
 
     fn counted(&self, bytes: usize) -> Option<(&Arc<ExchangeMemory>, MemoryShare)> {

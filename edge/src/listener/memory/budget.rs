@@ -136,12 +136,11 @@ impl ExchangeMemory {
         self.connection.budget()
     }
 
-    /// Returns `bytes` if they fit into the shared half beside what this request has. Otherwise returns the size of the
-    /// largest reservation that may use the other half.
-    pub(super) fn fitting_beside_own(&self, bytes: usize) -> usize {
-        let (budget, own) = (self.budget(), self.reserved_units.load(Ordering::Relaxed));
-        let fits = budget.share_of(bytes).units as usize + own <= budget.units[LARGE];
-        if fits { bytes } else { bytes.min(2 * budget.units[LARGE] / LARGE_PART * UNIT) }
+    /// Lowers a large share to what its half has beside the memory of this request.
+    pub(super) fn beside_own(&self, share: MemoryShare) -> MemoryShare {
+        let rest = self.budget().units[LARGE].saturating_sub(self.reserved_units.load(Ordering::Relaxed));
+        let rest = u32::try_from(rest).ok().filter(|_| share.is_large).unwrap_or(u32::MAX);
+        MemoryShare { units: share.units.min(rest), ..share }
     }
 
     /// Reserves memory if there is enough now.

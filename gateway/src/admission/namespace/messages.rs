@@ -3,8 +3,6 @@
 //! A message is rewritten as a whole, so it stays in memory until the client has read it. If it came in one frame, the
 //! copy keeps that frame and so its memory permit. Otherwise the listener's memory is reserved before it is collected.
 
-use std::time::Duration;
-
 use bytes::{Buf as _, Bytes, BytesMut};
 use forebay_edge::{
     Body, BoxError,
@@ -18,7 +16,8 @@ use tokio::time;
 
 use crate::{admission::WAIT_MAX, request::call::CallFailure};
 
-/// The most memory that is reserved for one message. With the default budget, two such messages fit.
+/// The most memory that is reserved for one message, so that it need not wait for what its own source has reserved.
+/// With the default budget, such a reservation leaves half of it to shorter messages.
 const RESERVED_MAX: usize = 32 << 20;
 
 /// Rewrites each message of a response while it passes. A message waits for its memory. If that takes long and
@@ -62,8 +61,12 @@ impl<R: FnMut(Bytes) -> Result<Bytes, CallFailure>> MessageRewriter<R> {
             self.source = Bytes::new();
             // A response that is collected for JSON has memory for all of it.
             if let Some(len) = len.filter(|_| self.permit.is_none() && !self.memory.is_collecting()) {
-                let wait_max = if self.may_refuse { WAIT_MAX } else { Duration::MAX };
-                self.permit = time::timeout(wait_max, self.memory.hold_beside_own(len.min(RESERVED_MAX))).await.ok();
+                let bytes = len.min(RESERVED_MAX);
+                self.permit = match self.may_refuse {
+                    true => time::timeout(WAIT_MAX, self.memory.hold_beside_own(bytes)).await.ok(),
+                    // A stream waits for its own earlier messages too.
+                    false => Some(self.memory.hold(bytes).await),
+                };
                 if self.permit.is_none() {
                     (self.body, self.buffer) = Default::default();
                     return Ok(Some(Frame::trailers(grpc::trailers(&MemoryExhausted.into()))));
@@ -120,8 +123,10 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_message_does_not_wait_for_the_memory_of_its_source() {
         let memory = RequestMemory::with_budget(2 << 20);
-        let _of_source = memory.try_hold(1 << 20).unwrap();
-        assert!(first_frame(&memory).await.is_data());
+        let _of_source = memory.try_hold(768 << 10).unwrap();
+        let unsent = first_frame(&memory).await;
+        assert_eq!((unsent.is_data(), memory.taken()), (true, 1 << 20));
+        assert!(first_frame(&memory.of_another_request()).await.is_trailers(), "no second one fits");
     }
 
     #[tokio::test(start_paused = true)]
