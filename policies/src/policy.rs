@@ -149,7 +149,8 @@ pub struct Level {
     /// The level's part of the concurrency is `shares` divided by the sum of all levels. Other levels may use its idle
     /// part.
     pub shares: u32,
-    /// The fraction of the level's part that other levels may use while it is idle. The rest stays reserved.
+    /// The fraction of the level's part that other levels may use while it is idle. The rest stays reserved,
+    /// except for one request of a level that could not run otherwise.
     pub lendable: Percent,
     /// The fraction by which the level may exceed its own part while others are idle; `None` for no limit.
     pub borrowing: Option<Percent>,

@@ -38,6 +38,8 @@ pub(super) struct LevelState {
     pub nominal: u32,
     /// Seats that other levels may not use, even while they are idle.
     pub kept: u32,
+    /// The time at which the scheduler last started a request of the level.
+    pub last_start: Option<Instant>,
     /// The virtual time: the start time of the last started request. An idle queue continues from here, so that a flow
     /// cannot save up unused time.
     clock: u64,
@@ -65,6 +67,7 @@ impl LevelState {
             unscheduled: 0,
             nominal: 0,
             kept: 0,
+            last_start: None,
             clock: 0,
             estimate: 1_000_000,
         };
@@ -201,10 +204,11 @@ impl LevelState {
         self.estimate = self.estimate - self.estimate / 16 + duration / 16;
     }
 
-    /// Compares levels by the part of their share that is in use.
+    /// Compares levels by the part of their share that is in use. Levels with the same part take turns.
     pub fn compare_use(&self, other: &LevelState) -> Ordering {
         let ours = u64::from(self.taken()) * u64::from(other.nominal);
-        ours.cmp(&(u64::from(other.taken()) * u64::from(self.nominal)))
+        let by_use = ours.cmp(&(u64::from(other.taken()) * u64::from(self.nominal)));
+        by_use.then(self.last_start.cmp(&other.last_start))
     }
 
     pub fn overloaded_queues(&self) -> u32 {

@@ -365,6 +365,7 @@ impl Scheduler {
 
     fn start(&mut self, at: usize, queue: u32, seats: u32, now: Instant) -> RequestState {
         self.in_use += seats;
+        self.levels[at].last_start = Some(now);
         let charged = self.levels[at].start(queue, seats);
         RequestState::Running { level: at as u16, queue, seats, charged, since: now }
     }

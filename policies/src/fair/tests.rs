@@ -134,6 +134,17 @@ fn a_level_is_not_starved_by_one_that_keeps_almost_all_seats() {
 }
 
 #[test]
+fn levels_that_are_crowded_out_take_turns() {
+    let kept = policy::Level { lendable: Percent(0), ..level("kept", 1000) };
+    let (now, mut scheduler) = (start(), Scheduler::new(&[kept, level("a", 5), level("b", 5)], 200));
+    admit(&mut scheduler, now, entry(0, 1, 1));
+    let first = admit(&mut scheduler, now, entry(1, 1, 10));
+    let [_, other] = [1, 2].map(|level| queue(&mut scheduler, now, entry(level, 2, 10)));
+    scheduler.finish(now, first);
+    assert_eq!(poll(&mut scheduler, now), [WakeOutcome::Admitted(other)]);
+}
+
+#[test]
 fn the_last_seats_are_reserved_for_queues_without_any() {
     let (now, mut scheduler) = (start(), Scheduler::new(&[level("a", 1)], 64));
     let taken =
