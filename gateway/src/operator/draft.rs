@@ -85,12 +85,14 @@ fn draft(traffic: &Traffic, policy: &Policy) -> Result<Value, String> {
     let name = free_name(&format!("limit-{}", traffic.rpc.name().to_lowercase()), policy);
     let present = present_rule(traffic, policy)?;
     let level = policy.level(present.level).name.as_str();
+    // A limit of objects for Range alone could be evaded.
+    let limits_objects = present.limits.objects.is_some() || present.total.objects.is_some();
+    let rpcs = if traffic.rpc == Rpc::Range && limits_objects { "Range, RangeStream" } else { traffic.rpc.name() };
     let rule = format!(
         "    - name: {name}\n      matchingPrecedence: {}\n      mode: Shadow\n      \
-         match: {{subjects: [{}], rpcs: [{}]{keys}}}\n      priorityLevel: {level}\n{}",
+         match: {{subjects: [{}], rpcs: [{rpcs}]{keys}}}\n      priorityLevel: {level}\n{}",
         first_precedence(policy),
         quoted(&subject),
-        traffic.rpc.name(),
         limit_lines(traffic, present),
     );
     let whole = file_with(&rule, level, policy);
@@ -126,9 +128,13 @@ fn file_with(rule: &str, level: &str, active: &Policy) -> String {
 /// otherwise, because only the first enforced rule applies.
 fn limit_lines(traffic: &Traffic, present: &Rule) -> String {
     let rpc = traffic.rpc;
+    // The history that a watch reads counts under the rule of its stream, which has no keys.
+    let has_load = rpc != Rpc::Watch || traffic.prefix.is_empty();
     let applicable = |limits: &Limits| Limits {
         watches: limits.watches.filter(|_| rpc == Rpc::Watch),
         txn_objects: limits.txn_objects.filter(|_| rpc == Rpc::Txn),
+        load: limits.load.filter(|_| has_load),
+        load_burst: limits.load_burst.filter(|_| has_load),
         streams: limits.streams.filter(|_| rpc.work() == Work::Stream && traffic.prefix.is_empty()),
         ..*limits
     };
@@ -287,6 +293,17 @@ mod tests {
             (new.limits.load, new.limits.concurrency, &new.total),
             (old.limits.load, old.limits.concurrency, &old.total)
         );
+    }
+
+    #[test]
+    fn limits_of_the_present_rule_that_would_cause_a_warning_do_not_prevent_a_draft() {
+        let head = "apiVersion: forebay.dev/v1beta1\nkind: TrafficPolicy\nspec:\n  mode: Enforce\n  flowRules:\n";
+        let rule =
+            "    - {name: all, matchingPrecedence: 100, match: {}, limits: {objects: 9, load: 1k/s, loadBurst: 2k}}";
+        let policy = file::load(&format!("{head}{rule}")).expect("a good file").policy;
+        for rpc in [Rpc::Range, Rpc::Watch] {
+            draft(&traffic("ip=10.0.0.1", b"/a/", rpc), &policy).expect("a draft");
+        }
     }
 
     #[test]
