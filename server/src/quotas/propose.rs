@@ -182,7 +182,11 @@ impl Member {
             Ok(answer) if answer.status == StatusCode::NOT_FOUND => {
                 forget();
                 let is_still_leader = self.leader_url().as_deref() == Some(url);
-                self.0.quotas.state.lock().etcd_leader = is_still_leader.then(|| (term, Instant::now()));
+                let found = is_still_leader.then(|| (term, Instant::now()));
+                let before = std::mem::replace(&mut self.0.quotas.state.lock().etcd_leader, found);
+                if is_still_leader && before.is_none_or(|(known, _)| known != term) {
+                    tracing::warn!(leader = url, "quotas are not enforced while an etcd member leads the cluster");
+                }
                 let propose = Proposal { id, data, term: None };
                 return self.wait_for(id, deadline, |raft| raft.propose(propose)).await.map(Some);
             }
