@@ -21,7 +21,8 @@ use forebay_edge::{
     tls::{Acceptor, ClientOptions},
 };
 use forebay_gateway::{
-    AdminToken, Admission, AdmissionConfig, Config, Gateway, GatewayProbes, Metrics, PolicyFile, PoolConfig, Upstream,
+    AdminToken, Admission, AdmissionConfig, Config, Gateway, GatewayProbes, LocalUsers, Metrics, PolicyFile,
+    PoolConfig, Upstream,
     upstream::{Address, Pool},
 };
 use forebay_policies::Policy;
@@ -63,12 +64,14 @@ pub enum RoleExit {
 pub async fn up(config: ServerConfig) -> anyhow::Result<RoleExit> {
     let mut file = config.policy.clone().map(|path| PolicyFile::new(path, false));
     let StartedMember { member, registry, bound, tls, limits } = start_member(&config).await?;
+    let issuer = member.clone();
     let gateway_config = Config {
         max_message_bytes: member.config().max_message_bytes(),
         advertise_client_urls: Vec::new(),
         admission: AdmissionConfig {
             policy: policy(file.as_mut())?,
             lists_in_pages: false,
+            local_users: Some(LocalUsers(Arc::new(move |metadata| issuer.user_of_token(metadata)))),
             has_certificate_users: member.config().client_cert_auth,
             admin_token: config.admin_token_file.as_deref().map(admin_token).transpose()?,
             ..AdmissionConfig::default()
@@ -77,8 +80,7 @@ pub async fn up(config: ServerConfig) -> anyhow::Result<RoleExit> {
     };
     let traces = Traces::start(config.tracing.as_ref())?;
     let upstream = Upstream::Local(traces.of("forebay.server", member.api()));
-    let own_upstream = Upstream::Local(member.root_api());
-    let gateway = Gateway::with_own_upstream(&gateway_config, upstream, own_upstream, Metrics::new(&registry)?);
+    let gateway = Gateway::with_root(&gateway_config, upstream, Some(member.root_api()), Metrics::new(&registry)?);
     let probes = Arc::new(MemberProbes::new(member.clone(), registry.clone()));
     let mut ports = serve(
         bound,
@@ -185,6 +187,7 @@ pub async fn gateway(config: GatewayConfig) -> anyhow::Result<RoleExit> {
             memory_bytes: config.memory_limit,
             lists_in_pages: true,
             has_certificate_users: false,
+            local_users: None,
             slow_request: config.slow_request,
             admin_token: config.admin_token_file.as_deref().map(admin_token).transpose()?,
         },

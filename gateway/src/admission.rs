@@ -19,7 +19,6 @@ mod estimate;
 pub(crate) mod flowcontrol;
 mod housekeeping;
 pub(crate) mod identity;
-mod jwt_users;
 mod lists;
 mod lock_leases;
 mod logins;
@@ -32,6 +31,7 @@ mod receive;
 pub(crate) mod refusal;
 mod settle;
 mod shared_rates;
+mod token_users;
 mod watches;
 
 use std::{
@@ -59,6 +59,7 @@ use self::{
 pub use self::{
     config::AdmissionConfig,
     policy_file::{PolicyError, PolicyFile},
+    token_users::LocalUsers,
 };
 use crate::{operator::admin_token::AdminToken, own_calls::gateway_client::GatewayClient, reporting::Reporter};
 
@@ -93,6 +94,9 @@ pub(crate) struct AdmissionState {
     upstream_quotas: UpstreamQuotas,
     /// The client for the gateway's own calls to the upstream.
     pub(crate) gateway_client: OnceLock<Arc<GatewayClient>>,
+    /// Reads the keys that a caller of the operator's API names. It has only the rights that the operator has given.
+    operator_client: OnceLock<Arc<GatewayClient>>,
+    local_users: Option<LocalUsers>,
     /// Notified when another policy becomes active.
     pub(crate) policy_changed: Notify,
     settlement_waiters: SettlementWaiters,
@@ -120,6 +124,8 @@ impl Admission {
             byte_counts: ByteCounts::default(),
             upstream_quotas: UpstreamQuotas::default(),
             gateway_client: OnceLock::new(),
+            operator_client: OnceLock::new(),
+            local_users: config.local_users,
             policy_changed: Notify::new(),
             settlement_waiters: SettlementWaiters::default(),
             admin_token: config.admin_token,
@@ -128,8 +134,9 @@ impl Admission {
         }))
     }
 
-    /// Sets the client for the gateway's own calls.
-    pub(crate) fn set_gateway_client(&self, gateway_client: Arc<GatewayClient>) {
+    /// Sets the clients for the gateway's own calls.
+    pub(crate) fn set_clients(&self, gateway_client: Arc<GatewayClient>, operator_client: Arc<GatewayClient>) {
+        let _ = self.0.operator_client.set(operator_client);
         let _ = self.0.gateway_client.set(gateway_client);
     }
 

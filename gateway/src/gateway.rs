@@ -39,18 +39,22 @@ impl Gateway {
     /// Builds a gateway. A remote upstream must have been connected with the same `config`, because both need the same
     /// gateway ID.
     pub fn new(config: &Config, upstream: Upstream, metrics: Metrics) -> Gateway {
-        Gateway::with_own_upstream(config, upstream.clone(), upstream, metrics)
+        Gateway::with_root(config, upstream, None, metrics)
     }
 
-    /// Builds a gateway that sends the calls in its own name to `own_upstream`. A member in this process gives them
-    /// the rights that a remote one gives to [`Config::user`].
-    pub fn with_own_upstream(config: &Config, upstream: Upstream, own_upstream: Upstream, metrics: Metrics) -> Gateway {
+    /// Like [`Gateway::new`]. `root` is the API of a member in this process that gives every call the role root. The
+    /// gateway uses it for its quotas and shared rates, in place of [`Config::user`].
+    pub fn with_root(config: &Config, upstream: Upstream, root: Option<Api>, metrics: Metrics) -> Gateway {
         let draining = DrainSwitch::new(metrics.clone());
         let admission = Admission::new(config.admission.clone(), metrics.admission.clone());
         let client_urls = ClientUrls::new(ArcSwap::from_pointee(config.advertise_client_urls.clone()));
         let api = stack::build(config, upstream.clone(), &admission, metrics, draining.clone(), &client_urls);
-        let gateway_client = Arc::new(GatewayClient::new(own_upstream, config.user.clone()));
-        admission.set_gateway_client(Arc::clone(&gateway_client));
+        let operator_client = Arc::new(GatewayClient::new(upstream.clone(), config.user.clone()));
+        let gateway_client = match root {
+            Some(root) => Arc::new(GatewayClient::new(Upstream::Local(root), None)),
+            None => Arc::clone(&operator_client),
+        };
+        admission.set_clients(Arc::clone(&gateway_client), operator_client);
         let registrar = config.registration.clone();
         let registrar =
             registrar.map(|registration| Arc::new(Registrar::new(registration, gateway_client.clone(), client_urls)));

@@ -6,7 +6,7 @@ use tokio::net::TcpStream;
 
 use crate::{
     pki::{Authority, CertificateSpec},
-    role::{Role, exchange, forebay, request},
+    role::{Role, exchange, forebay, free_port, request},
 };
 
 const POLICY: &str = "apiVersion: forebay.dev/v1beta1\nkind: TrafficPolicy\nspec:\n  namespaces:\n    \
@@ -115,4 +115,28 @@ async fn a_certificate_or_an_agent_confines_a_json_client() {
         let answer = exchange(stream, &read).await;
         assert!(answer.contains(value), "{name} with {agent}: {answer}");
     }
+}
+
+#[tokio::test]
+async fn up_knows_the_user_of_a_simple_token_from_another_member() {
+    let scratch = tempfile::tempdir().unwrap();
+    let dir = scratch.path();
+    std::fs::write(dir.join("policy.yaml"), POLICY).unwrap();
+    let peers = ["a", "b"].map(|name| (name, format!("http://127.0.0.1:{}", free_port())));
+    let cluster = peers.each_ref().map(|(name, url)| format!("{name}={url}")).join(",");
+    let mut members = peers.map(|(name, url)| {
+        let flags = format!(
+            "--name={name} --data-dir={name} --listen-peer-urls={url} --initial-advertise-peer-urls={url} \
+             --initial-cluster={cluster} --bcrypt-cost=4 --policy=policy.yaml"
+        );
+        Role::spawn(dir, name, "up", "http", &flags.split(' ').map(str::to_owned).collect::<Vec<_>>())
+    });
+    members.iter_mut().for_each(Role::ready);
+    for words in ["put key outside", "put team/key inside", "user add root:secret", "auth enable"] {
+        forebay(dir, &format!("ctl --endpoints=127.0.0.1:{} --command-timeout=60s {words}", members[0].port))
+            .expect(words);
+    }
+    let token = log_in(&members[0]).await;
+    let answer = members[1].ask_with("/v3/kv/range", &[("Authorization", &token)], r#"{"key":"a2V5"}"#).await;
+    assert!(answer.contains("aW5zaWRl"), "the value is `inside`: {answer}");
 }

@@ -2,10 +2,11 @@
 
 use std::{
     path::Path,
+    process::Command,
     time::{Duration, Instant},
 };
 
-use crate::role::{Role, forebay, single_member_flags};
+use crate::role::{Role, forebay, program, single_member_flags};
 
 const WAIT_MAX: Duration = Duration::from_secs(60);
 
@@ -17,6 +18,20 @@ fn write_policy(dir: &Path, quota: &str) {
 
 fn ctl(dir: &Path, at: &Role, words: &str) -> Result<String, String> {
     forebay(dir, &format!("ctl --endpoints=127.0.0.1:{} --dial-timeout=60s --command-timeout=60s {words}", at.port))
+}
+
+/// Enables auth, with a user who may use only the quota's keys.
+fn enable_auth(dir: &Path, at: &Role) {
+    for words in [
+        "user add root:secret",
+        "user add alice:secret",
+        "role add a",
+        "role grant-permission a readwrite /a/ --prefix",
+        "user grant-role alice a",
+        "auth enable",
+    ] {
+        ctl(dir, at, words).expect(words);
+    }
 }
 
 fn report(dir: &Path, at: &Role) -> String {
@@ -51,22 +66,26 @@ fn up_enforces_a_quota_that_is_changed_while_auth_is_enabled() {
     let mut args = single_member_flags(&dir.join("data"));
     args.extend(["--policy=policy.yaml", "--bcrypt-cost=4"].map(str::to_owned));
     let up = Role::start_plain(dir, "up", &args);
-    for words in [
-        "user add root:secret",
-        "user add alice:secret",
-        "role add a",
-        "role grant-permission a readwrite /a/ --prefix",
-        "user grant-role alice a",
-        "auth enable",
-    ] {
-        ctl(dir, &up, words).expect(words);
-    }
+    enable_auth(dir, &up);
     ctl(dir, &up, "--user=alice:secret put /a/1 v").unwrap();
     write_policy(dir, "hard: {objects: 1000, bytes: 10}");
     wait_for_report(dir, &up, r#""resource":"bytes""#);
     assert!(ctl(dir, &up, "--user=alice:secret put /a/2 large").unwrap_err().contains("quota small exceeded"));
+    let (began, refusal) = (Instant::now(), r#""rule":"small","reason":"quota""#);
+    while !up.log_text().contains(refusal) {
+        assert!(began.elapsed() < WAIT_MAX, "the member's refusal is not reported: {}", up.log_text());
+        std::thread::sleep(Duration::from_millis(20));
+    }
     assert!(ctl(dir, &up, "--user=alice:secret get /b").unwrap_err().contains("permission denied"));
     assert!(ctl(dir, &up, "get /a/1").unwrap_err().contains("user name is empty"));
+
+    // The rights of the gateway must not tell a local user which keys exist.
+    let tried = Command::new(program())
+        .current_dir(dir)
+        .args(["policy", "try", "policy.yaml", &format!("--endpoint=127.0.0.1:{}", up.port)])
+        .output()
+        .unwrap();
+    assert!(String::from_utf8([tried.stdout, tried.stderr].concat()).unwrap().contains("user name is empty"));
 
     // A gateway without a user cannot store its quotas.
     wait_for_report(dir, &gateway(dir, "anonymous", &up, "--policy=policy.yaml"), r#""bytesUncounted":true"#);
@@ -107,4 +126,19 @@ fn a_quota_in_shadow_mode_reports_its_refusals_on_a_gateway_and_a_warning_on_a_m
         ctl(dir, &gateway, &format!("put /a/{} large", began.elapsed().as_nanos())).unwrap();
     }
     assert!(!member.log_text().contains("flow rules need a gateway"));
+}
+
+#[test]
+fn a_gateway_that_loses_its_permission_leaves_its_quota_to_the_cluster() {
+    let scratch = tempfile::tempdir().unwrap();
+    let dir = scratch.path();
+    write_policy(dir, "hard: {objects: 2, bytes: 1000}");
+    let member = Role::member(dir, &dir.join("data"), "http", &["--bcrypt-cost=4"]);
+    ctl(dir, &member, "put /a/1 v").unwrap();
+    let gateway = gateway(dir, "gateway", &member, "--policy=policy.yaml");
+    wait_for_report(dir, &gateway, r#""resource":"bytes""#);
+    enable_auth(dir, &member);
+    wait_for_report(dir, &gateway, r#""budgets":[]"#);
+    ctl(dir, &gateway, "--user=alice:secret put /a/2 v").unwrap();
+    assert!(ctl(dir, &gateway, "--user=alice:secret put /a/3 v").unwrap_err().contains("quota small exceeded"));
 }

@@ -17,12 +17,12 @@ use tonic::Status;
 use super::{
     ActivePolicy, Admission, AdmissionState,
     identity::TokenId,
-    jwt_users::JwtUsers,
     memory,
     namespace::{ClientNamespace, confine},
     receive::{ReceiveError, receive},
     refusal::{Refusal, RefusalReport},
     settle::AdmittedCall,
+    token_users::TokenUsers,
     watches,
 };
 use crate::{
@@ -42,7 +42,7 @@ use crate::{
 pub(crate) struct AdmitLayer<S> {
     inner: Arc<S>,
     admission: Admission,
-    jwt_users: JwtUsers,
+    token_users: TokenUsers,
     /// The size of the largest message.
     message_bytes_max: usize,
 }
@@ -62,7 +62,8 @@ impl From<CallFailure> for AdmissionError {
 
 impl<S> AdmitLayer<S> {
     pub(crate) fn new(inner: S, admission: Admission, upstream: Upstream, message_bytes_max: usize) -> AdmitLayer<S> {
-        AdmitLayer { inner: Arc::new(inner), admission, jwt_users: JwtUsers::new(upstream), message_bytes_max }
+        let token_users = TokenUsers::new(upstream, admission.0.local_users.clone());
+        AdmitLayer { inner: Arc::new(inner), admission, token_users, message_bytes_max }
     }
 }
 
@@ -182,7 +183,7 @@ impl<S: Handler> AdmitLayer<S> {
         token: TokenId,
     ) -> Result<(), CallFailure> {
         let identity = CallerIdentity::of(call.request.headers());
-        let found = self.jwt_users.user(token, &identity, super::wait_limit(call.arrived_at, call.deadline)).await;
+        let found = self.token_users.user(token, &identity, super::wait_limit(call.arrived_at, call.deadline)).await;
         match found {
             Ok(Some(user)) => {
                 self.admission.0.identities.remember(token, Arc::clone(client.user.insert(user.into())));

@@ -41,7 +41,7 @@ const AGENT_BYTES_MAX: usize = 128;
 /// Finds the clients of calls. Remembers the users of the tokens that the upstream issued through this gateway.
 ///
 /// Only a keyed hash of each token is kept, so the gateway's memory does not contain usable tokens. A token that was
-/// issued elsewhere has no user here, until `jwt_users` has found it.
+/// issued elsewhere has no user here, until `token_users` has found it.
 pub(crate) struct Identities {
     hasher: RandomState,
     users: Cache<TokenId, Arc<str>>,

@@ -20,11 +20,16 @@ mod superseded;
 pub(super) mod upstream_quotas;
 mod usage;
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    num::NonZeroU32,
+    sync::{Arc, LazyLock},
+    time::Duration,
+};
 
 use forebay_edge::Response;
 use forebay_policies::{Mode, Quota, quota::QuotaExceeded};
 use futures::FutureExt as _;
+use governor::{DefaultDirectRateLimiter, RateLimiter};
 use tokio::task::JoinSet;
 
 use self::counting::QuotaCaller;
@@ -44,6 +49,9 @@ use crate::{
 
 /// How long a quota in Shadow mode may delay a write.
 const SHADOW_MAX: Duration = Duration::from_millis(100);
+/// Limits warnings about quotas that the gateway cannot count.
+static WARNINGS: LazyLock<DefaultDirectRateLimiter> =
+    LazyLock::new(|| RateLimiter::direct(governor::Quota::per_minute(NonZeroU32::MIN)));
 
 /// Enforces the quotas of the active policy.
 pub(crate) struct QuotaLayer<S> {

@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use forebay_edge::{Response, grpc};
-use forebay_policies::{Cost, Limit, LimitRefusal, Limits, Policy, Request, units::Quantity};
+use forebay_policies::{Cost, Limit, LimitRefusal, Limits, Policy, Request, quota::QuotaExceeded, units::Quantity};
 use forebay_proto::{Error, rpc};
 use http::{HeaderMap, HeaderName, HeaderValue};
 use prost::Message as _;
@@ -171,6 +171,18 @@ impl RefusalReport {
             retry_after: pushback.map(Duration::from_millis),
             text: response::status_text(headers).into(),
         })
+    }
+}
+
+/// Names the quota in the head of a response, if a member has refused the call for one. It is then reported like a
+/// refusal of the gateway.
+pub(super) fn name_quota_of_member(headers: &mut HeaderMap) {
+    if grpc::code(headers) == Some(Code::ResourceExhausted)
+        && let Some(quota) = QuotaExceeded::quota_in(&response::status_text(headers))
+        && let Ok(quota) = HeaderValue::from_str(quota)
+    {
+        headers.insert(RULE, quota);
+        headers.insert(REASON, HeaderValue::from_static("quota"));
     }
 }
 

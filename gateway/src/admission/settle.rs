@@ -20,7 +20,7 @@ use super::{
     Admission, AdmissionState,
     memory::MemoryReservation,
     namespace::{ClientNamespace, rewrite_response_body},
-    refusal::RefusalReport,
+    refusal::{RefusalReport, name_quota_of_member},
 };
 use crate::{
     clock::now,
@@ -109,7 +109,10 @@ impl<'s> AdmittedCall<&'s AdmissionState> {
     }
 
     /// Passes the response on, and settles the call at its end.
-    pub(super) fn settle_at_end(mut self, response: Box<Response>, admission: &Admission) -> Box<Response> {
+    pub(super) fn settle_at_end(mut self, mut response: Box<Response>, admission: &Admission) -> Box<Response> {
+        if matches!(self.admitted.rpc, Rpc::Put | Rpc::Txn) {
+            name_quota_of_member(response.headers_mut());
+        }
         self.record_responder(&response);
         self.pass(response, admission)
     }

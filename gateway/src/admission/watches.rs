@@ -351,7 +351,6 @@ impl WatchSession {
                     }
                 },
             };
-            policy.admit(class.rule);
             let recorded = shared.reporter.recorder.open(&entry, began);
             let mut open = OpenWatch::new(self.admission.clone(), keys.clone(), receipt, recorded);
             // The client may leave meanwhile. Dropping `open` then frees its place among the watches, and its turn.
@@ -367,6 +366,7 @@ impl WatchSession {
             let entry = SeatRequest { level: class.level, flow, seats: 1, bytes: 0, wait_max: super::WAIT_MAX };
             match take_seat(Arc::clone(&policy.reads), entry).await {
                 Ok((waited, answered)) => {
+                    policy.admit(class.rule);
                     shared.metrics.waited_for_seat(waited);
                     self.state.lock().seat = Some(answered);
                     return CreateOutcome::Forwarded(Box::new(open));

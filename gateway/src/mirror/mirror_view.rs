@@ -5,7 +5,9 @@ use std::{
     time::Duration,
 };
 
+use bytes::Bytes;
 use forebay_keyspace::mirror::MirrorReader;
+use forebay_proto::KeyRange;
 use http::HeaderMap;
 use tokio::time;
 
@@ -53,10 +55,13 @@ impl MirrorView {
     }
 
     /// Waits until the mirror contains everything that was committed before this call. Returns false if that fails.
-    pub(crate) async fn catch_up(&self, mirror: &FilledMirror, caller: &HeaderMap) -> bool {
-        match wait_until_fresh(&self.0, &mirror.0, &CallerIdentity::of(caller), false, &ReadCheck::default()).await {
+    /// `key` is one that the caller should be allowed to read.
+    pub(crate) async fn catch_up(&self, mirror: &FilledMirror, caller: &HeaderMap, key: &[u8]) -> bool {
+        let identity = CallerIdentity::of(caller);
+        let range = (!identity.is_anonymous()).then(|| KeyRange::Key(Bytes::copy_from_slice(key)));
+        match wait_until_fresh(&self.0, &mirror.0, &identity, false, &ReadCheck { range, revision: 0 }).await {
             Err(NotServable::Pass(MirrorOutcome::Unconfirmed)) => {
-                // The caller may not read the key of this round, although it may write elsewhere. Wait for the
+                // The caller may not read the key, although it may write. Wait for the
                 // gateway's next heartbeat, which learns the upstream's revision with the gateway's own identity.
                 time::sleep(2 * HEARTBEAT).await;
                 mirror.0.reached.wait(self.0.rollback_detector.revision()).await;

@@ -9,7 +9,7 @@
 //! exceeded by the writes that other gateways have under way at that moment, but not by more. Without a mirror, byte
 //! quotas are not enforced, and the log, a metric and the operator's API say so.
 
-use std::{num::NonZeroU32, sync::LazyLock, time::Duration};
+use std::time::Duration;
 
 use bytes::Bytes;
 use forebay_edge::{Meter, Response, grpc};
@@ -18,12 +18,11 @@ use forebay_policies::{
     quota::{QuotaDenial, QuotaExceeded, Writes, is_termination},
 };
 use forebay_proto::KeyRange;
-use governor::{DefaultDirectRateLimiter, RateLimiter};
 use http::HeaderMap;
 use tokio::time::{self, Instant};
 use tonic::Code;
 
-use super::{QuotaLayer, undecided};
+use super::{QuotaLayer, WARNINGS, undecided};
 use crate::{
     admission::{Admission, AdmissionState, active_policy::ActivePolicy, refusal::Refusal, wait_limit},
     mirror::{FilledMirror, MirrorView},
@@ -33,9 +32,6 @@ use crate::{
 
 /// The time between two checks if the writes under way have left enough room.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(10);
-/// Limits warnings about quotas that are not enforced.
-static WARNINGS: LazyLock<DefaultDirectRateLimiter> =
-    LazyLock::new(|| RateLimiter::direct(governor::Quota::per_minute(NonZeroU32::MIN)));
 
 /// An admitted write. It counts until the mirror has seen its outcome.
 pub(super) struct PendingWrite {
@@ -63,7 +59,8 @@ impl AdmissionState {
     /// Returns true if a quota has a limit for bytes, but neither the upstream nor a mirror counts them.
     pub(crate) fn are_bytes_uncounted(&self, quota: &Quota) -> bool {
         // The upstream is offered only the quotas that are enforced.
-        let is_own = quota.mode == Mode::Shadow || self.upstream_quotas.is_declined();
+        let is_own =
+            quota.mode == Mode::Shadow || self.upstream_quotas.is_declined() && !self.upstream_quotas.holds(quota);
         is_own && counts_bytes(quota) && !self.byte_counts.can_count(quota)
     }
 }
@@ -121,7 +118,9 @@ impl<S> QuotaLayer<S> {
                 Ok(id) => return Ok(Some(PendingWrite { admission: self.admission.clone(), id, revision: None })),
                 // Deletes that the mirror has not seen yet may have made room, so the mirror catches up first.
                 Err(QuotaDenial::Refused(_)) if !is_fresh => {
-                    is_fresh = time::timeout_at(until, mirror_view.catch_up(&mirror, headers)).await.unwrap_or(false);
+                    is_fresh = time::timeout_at(until, mirror_view.catch_up(&mirror, headers, admitted.key()))
+                        .await
+                        .unwrap_or(false);
                     if !is_fresh {
                         return Err(undecided(quota, "the mirror, which counts its bytes, is behind"));
                     }
@@ -161,7 +160,10 @@ impl<S> QuotaLayer<S> {
             }
         }
         if WARNINGS.check().is_ok() {
-            tracing::warn!(quota = quota.name, "the quota's bytes are not enforced, because its keys are not mirrored");
+            tracing::warn!(
+                quota = quota.name,
+                "the quota's bytes are not enforced, because its keys are not mirrored and the cluster does not count them"
+            );
         }
         Ok(None)
     }

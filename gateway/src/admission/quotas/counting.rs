@@ -17,6 +17,7 @@ use tokio::time::{self, Instant};
 use tonic::Code;
 
 use super::{
+    WARNINGS,
     budget::{COUNT_AGE_MAX, CountedBudget, ObjectBudget},
     guard, undecided,
 };
@@ -86,7 +87,16 @@ impl<S: Handler> QuotaCaller<'_, S> {
         match (self.read_as_client(path, request).await, self.gateway_client) {
             (Err(ReadFailure::Status(status)), Some(own)) if grpc::code(&status) == Some(Code::PermissionDenied) => {
                 self.count_existing(keys, guard::LATEST).await?;
-                own.unary(path, request, OWN_READ_MAX).await.map_err(|_| ReadFailure::Status(status))
+                own.unary(path, request, OWN_READ_MAX).await.map_err(|own_failure| {
+                    if WARNINGS.check().is_ok() {
+                        tracing::warn!(
+                            error = own_failure.message(),
+                            "cannot count for an object quota: the client or --upstream-user must be able to read its \
+                             prefix and forebay/quota/"
+                        );
+                    }
+                    ReadFailure::Status(status)
+                })
             }
             (read, _) => read,
         }
@@ -167,11 +177,10 @@ impl RangeReads {
     fn add(&mut self, answer: Result<TxnResponse, ReadFailure>) -> Result<(), ReadFailure> {
         let len = self.next_len();
         match answer {
-            // A guard and its count must be read at one revision, so txns keep an even length.
             Err(ReadFailure::Status(status))
-                if len > 2 && response::status_text(&status) == Error::TooManyOps.message() =>
+                if len > 1 && response::status_text(&status) == Error::TooManyOps.message() =>
             {
-                self.ops_max = len.next_power_of_two() / 2;
+                self.ops_max = len / 2;
             }
             answer => {
                 self.ranges.extend(guard::ranges(answer?).ok_or_else(invalid_response)?);

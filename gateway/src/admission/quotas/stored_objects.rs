@@ -60,7 +60,7 @@ impl Admission {
         range: &KeyRange,
         mut visit: impl FnMut(StoredObject<'_>),
     ) -> Result<(), Status> {
-        let Some(gateway_client) = self.0.gateway_client.get() else {
+        let Some(client) = self.0.operator_client.get() else {
             return Err(Status::unavailable("the gateway has no upstream yet"));
         };
         let (mut key, range_end) = guard::key_and_range_end(range);
@@ -69,7 +69,7 @@ impl Admission {
             let range_end = range_end.clone();
             let request =
                 RangeRequest { key, range_end, revision, limit: PAGE_KEYS, keys_only: true, ..RangeRequest::default() };
-            let page: RangeResponse = gateway_client.unary(RANGE, &request, PAGE_MAX).await?;
+            let page: RangeResponse = client.unary(RANGE, &request, PAGE_MAX).await?;
             revision = page.header.map_or(0, |header| header.revision);
             for kv in &page.kvs {
                 let (bytes, version) = (kv.key.len() as u64, kv.version.cast_unsigned());

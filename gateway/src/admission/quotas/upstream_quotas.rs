@@ -39,7 +39,7 @@ pub(in crate::admission) struct UpstreamQuotas {
 struct QuotaReport {
     quotas: Vec<Quota>,
     usage: Vec<BudgetUsage>,
-    /// True if the upstream has responded that it enforces no quotas for this gateway.
+    /// True if the upstream has responded that it takes no quotas from this gateway.
     is_declined: bool,
 }
 
@@ -61,6 +61,12 @@ impl UpstreamQuotas {
 
     fn clear(&self, is_declined: bool) {
         self.report.store(Arc::new(QuotaReport { is_declined, ..QuotaReport::default() }));
+    }
+
+    /// Keeps the confirmed quotas, because the cluster enforces them whether or not the gateway may ask for them.
+    fn record_denial(&self) {
+        let quotas = self.report.load().quotas.clone();
+        self.report.store(Arc::new(QuotaReport { quotas, usage: Vec::new(), is_declined: true }));
     }
 
     fn record_response(&self, policy: &Policy, response: &HoldResponse) {
@@ -118,6 +124,10 @@ impl Admission {
                                  another policy of this name; storing this gateway's again"
                             );
                             last_sent = None;
+                            // Nothing limits writes meanwhile. Gateways with different quotas take turns more slowly.
+                            if response.quotas.is_empty() {
+                                continue;
+                            }
                         } else if response.held {
                             last_sent = Some(json);
                         }
@@ -125,8 +135,10 @@ impl Admission {
                     // An etcd does not know the method, and a cluster of ours may deny the gateway permission. The
                     // gateway enforces the quotas then.
                     Err(status) if status.code() != Code::Unavailable => {
-                        let is_declined = status.code() == Code::Unimplemented || denial(status.message()).is_some();
-                        self.0.upstream_quotas.clear(is_declined);
+                        match denial(status.message()) {
+                            Some(_) => self.0.upstream_quotas.record_denial(),
+                            None => self.0.upstream_quotas.clear(status.code() == Code::Unimplemented),
+                        }
                         if status.code() != Code::Unimplemented && !std::mem::replace(&mut has_warned, true) {
                             tracing::warn!(
                                 error = status.message(),

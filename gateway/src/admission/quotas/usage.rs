@@ -72,9 +72,14 @@ impl Admission {
 impl AdmissionState {
     /// The usage of all budgets, as last counted.
     pub(crate) fn known_usage(&self, policy: &Policy) -> Vec<BudgetUsage> {
+        // The gateway's own count is outdated once the upstream has taken a quota over.
+        let is_own = |budget: &BudgetUsage| {
+            policy.quotas.iter().any(|quota| quota.name == *budget.quota && !self.upstream_quotas.holds(quota))
+        };
         self.budgets
             .usage(policy)
             .into_iter()
+            .filter(is_own)
             .chain(self.byte_counts.usage())
             .chain(self.upstream_quotas.usage())
             .collect()

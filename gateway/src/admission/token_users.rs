@@ -1,9 +1,10 @@
-//! Finds the user of a JWT that was not issued through this gateway: before a restart, or through another gateway.
+//! Finds the user of a token that was not issued through this gateway: before a restart, or through another gateway.
 //!
-//! The token names its user, but anybody can write such a token, and the gateway has no key to check it. So it believes
-//! the name only after the upstream has checked the signature.
+//! A JWT names its user, but anybody can write such a token, and the gateway has no key to check it. So it believes
+//! the name only after the upstream has checked the signature. A simple token names no user, and only a member in
+//! this process can tell it.
 
-use std::{num::NonZeroU32, sync::Arc, time::Duration};
+use std::{fmt, num::NonZeroU32, sync::Arc, time::Duration};
 
 use forebay_proto::{
     Error,
@@ -11,7 +12,7 @@ use forebay_proto::{
     methods::RANGE,
 };
 use governor::{DefaultDirectRateLimiter, Quota, RateLimiter};
-use http::HeaderValue;
+use http::{HeaderMap, HeaderValue};
 use moka::{policy::EvictionPolicy, sync::Cache};
 use tokio::{sync::OnceCell, time};
 use tonic::Status;
@@ -31,35 +32,58 @@ const CHECKS: Quota = Quota::per_second(NonZeroU32::new(200).unwrap()).allow_bur
 const RESULT_AGE_MAX: Duration = Duration::from_secs(10);
 const RESULTS_MAX: u64 = 10_000;
 
-pub(super) struct JwtUsers {
+/// Asks a member in this process for the user of the token in some metadata.
+#[derive(Clone)]
+pub struct LocalUsers(pub Arc<UserLookup>);
+
+type UserLookup = dyn Fn(&HeaderMap) -> Option<String> + Send + Sync;
+
+impl fmt::Debug for LocalUsers {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("LocalUsers")
+    }
+}
+
+pub(super) struct TokenUsers {
+    local: Option<LocalUsers>,
     caller: UpstreamCaller,
     /// The result for each token: true if it is genuine. Calls that arrive together share one check.
     results: Cache<TokenId, Arc<OnceCell<bool>>>,
     checks: DefaultDirectRateLimiter,
 }
 
-impl JwtUsers {
-    pub(super) fn new(upstream: Upstream) -> JwtUsers {
+impl TokenUsers {
+    pub(super) fn new(upstream: Upstream, local: Option<LocalUsers>) -> TokenUsers {
         let results = Cache::builder().max_capacity(RESULTS_MAX).eviction_policy(EvictionPolicy::lru());
-        JwtUsers {
+        TokenUsers {
+            local,
             caller: UpstreamCaller::new(upstream),
             results: results.time_to_live(RESULT_AGE_MAX).build(),
             checks: RateLimiter::direct(CHECKS),
         }
     }
 
-    /// Returns the user of a token, or `None` if it is no genuine JWT. Fails if that cannot be found out in time.
+    /// Returns the user of a token, or `None` if it is invalid or unknown. Fails if that cannot be found out in time.
     pub(super) async fn user(
         &self,
         id: TokenId,
         token: &CallerIdentity,
         wait_max: Duration,
     ) -> Result<Option<String>, Status> {
-        let Some(user) = token.claimed_user() else { return Ok(None) };
+        let claimed = token.claimed_user();
+        if claimed.is_none() && self.local.is_none() {
+            return Ok(None);
+        }
         let result = self.results.get_with(id, Arc::default);
         let checked = time::timeout(wait_max, result.get_or_try_init(|| self.is_genuine(token, wait_max))).await;
         match checked {
-            Ok(Ok(is_genuine)) => Ok(is_genuine.then_some(user)),
+            // For the check, the member has waited until it knows a token that another member has just issued.
+            Ok(Ok(true)) => Ok(claimed.or_else(|| {
+                let mut metadata = HeaderMap::new();
+                token.sign(&mut metadata);
+                self.local.as_ref()?.0(&metadata)
+            })),
+            Ok(Ok(false)) => Ok(None),
             // During a flood of tokens, clients get further by logging in again.
             Ok(Err(status)) if status.message() == Error::TooManyRequests.message() => Ok(None),
             _ => Err(Status::unavailable("forebay: the upstream has not confirmed the token's user yet")),
