@@ -136,6 +136,8 @@ async fn up_knows_the_user_of_a_simple_token_from_another_member() {
         forebay(dir, &format!("ctl --endpoints=127.0.0.1:{} --command-timeout=60s {words}", members[0].port))
             .expect(words);
     }
+    // This login waits until the second member has enabled auth.
+    log_in(&members[1]).await;
     let token = log_in(&members[0]).await;
     let answer = members[1].ask_with("/v3/kv/range", &[("Authorization", &token)], r#"{"key":"a2V5"}"#).await;
     assert!(answer.contains("aW5zaWRl"), "the value is `inside`: {answer}");

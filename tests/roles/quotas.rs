@@ -132,7 +132,7 @@ fn a_quota_in_shadow_mode_reports_its_refusals_on_a_gateway_and_a_warning_on_a_m
 fn a_gateway_that_loses_its_permission_leaves_its_quota_to_the_cluster() {
     let scratch = tempfile::tempdir().unwrap();
     let dir = scratch.path();
-    write_policy(dir, "hard: {objects: 2, bytes: 1000}");
+    write_policy(dir, "hard: {objects: 2, objectBytes: 8, bytes: 1000}");
     let member = Role::member(dir, &dir.join("data"), "http", &["--bcrypt-cost=4"]);
     ctl(dir, &member, "put /a/1 v").unwrap();
     let gateway = gateway(dir, "gateway", &member, "--policy=policy.yaml");
@@ -141,4 +141,7 @@ fn a_gateway_that_loses_its_permission_leaves_its_quota_to_the_cluster() {
     wait_for_report(dir, &gateway, r#""budgets":[]"#);
     ctl(dir, &gateway, "--user=alice:secret put /a/2 v").unwrap();
     assert!(ctl(dir, &gateway, "--user=alice:secret put /a/3 v").unwrap_err().contains("quota small exceeded"));
+    ctl(dir, &member, "--user=root:secret del --prefix forebay/quotas/").unwrap();
+    let refusal = ctl(dir, &gateway, "--user=alice:secret put /a/2 larger").unwrap_err();
+    assert!(refusal.contains("an object of 10 bytes"), "the gateway checks what it still can: {refusal}");
 }

@@ -185,8 +185,8 @@ impl RequestMemory {
         self.hold_share(bytes, |_, share| share).await
     }
 
-    /// Like [`RequestMemory::hold`], for a copy that keeps the memory of its source. Both together take at most the half
-    /// of the budget that large messages can use, because the copy would otherwise wait for its source.
+    /// Like [`RequestMemory::hold`], for a copy that keeps the memory of its source. Both together take at most the
+    /// half of the budget that large messages can use, because the copy would otherwise wait for its source.
     pub async fn hold_beside_own(&self, bytes: usize) -> MemoryPermit {
         self.hold_share(bytes, ExchangeMemory::beside_own).await
     }

@@ -174,16 +174,13 @@ impl RefusalReport {
     }
 }
 
-/// Names the quota in the head of a response, if a member has refused the call for one. It is then reported like a
-/// refusal of the gateway.
-pub(super) fn name_quota_of_member(headers: &mut HeaderMap) {
-    if grpc::code(headers) == Some(Code::ResourceExhausted)
-        && let Some(quota) = QuotaExceeded::quota_in(&response::status_text(headers))
-        && let Ok(quota) = HeaderValue::from_str(quota)
-    {
-        headers.insert(RULE, quota);
-        headers.insert(REASON, HeaderValue::from_static("quota"));
-    }
+/// Names the quota in the head of a response if a member has refused the call for one, and returns that refusal.
+pub(super) fn name_quota_of_member(headers: &mut HeaderMap) -> Option<RefusalReport> {
+    grpc::code(headers).filter(|code| *code == Code::ResourceExhausted)?;
+    let quota = HeaderValue::from_str(QuotaExceeded::quota_in(&response::status_text(headers))?).ok()?;
+    headers.insert(RULE, quota);
+    headers.insert(REASON, HeaderValue::from_static("quota"));
+    RefusalReport::from_headers(headers)
 }
 
 /// Adds random time, so that clients that were refused together do not retry together.

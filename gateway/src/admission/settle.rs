@@ -110,10 +110,11 @@ impl<'s> AdmittedCall<&'s AdmissionState> {
 
     /// Passes the response on, and settles the call at its end.
     pub(super) fn settle_at_end(mut self, mut response: Box<Response>, admission: &Admission) -> Box<Response> {
-        if matches!(self.admitted.rpc, Rpc::Put | Rpc::Txn) {
-            name_quota_of_member(response.headers_mut());
-        }
         self.record_responder(&response);
+        // A write that a member refuses has still caused its load.
+        if self.forwarded && matches!(self.admitted.rpc, Rpc::Put | Rpc::Txn) {
+            self.report = name_quota_of_member(response.headers_mut());
+        }
         self.pass(response, admission)
     }
 

@@ -71,23 +71,29 @@ impl TokenUsers {
         wait_max: Duration,
     ) -> Result<Option<String>, Status> {
         let claimed = token.claimed_user();
-        if claimed.is_none() && self.local.is_none() {
-            return Ok(None);
+        if claimed.is_none() {
+            let known = self.local_user(token);
+            if known.is_some() || self.local.is_none() {
+                return Ok(known);
+            }
         }
         let result = self.results.get_with(id, Arc::default);
         let checked = time::timeout(wait_max, result.get_or_try_init(|| self.is_genuine(token, wait_max))).await;
         match checked {
             // For the check, the member has waited until it knows a token that another member has just issued.
-            Ok(Ok(true)) => Ok(claimed.or_else(|| {
-                let mut metadata = HeaderMap::new();
-                token.sign(&mut metadata);
-                self.local.as_ref()?.0(&metadata)
-            })),
+            Ok(Ok(true)) => Ok(claimed.or_else(|| self.local_user(token))),
             Ok(Ok(false)) => Ok(None),
             // During a flood of tokens, clients get further by logging in again.
             Ok(Err(status)) if status.message() == Error::TooManyRequests.message() => Ok(None),
             _ => Err(Status::unavailable("forebay: the upstream has not confirmed the token's user yet")),
         }
+    }
+
+    fn local_user(&self, token: &CallerIdentity) -> Option<String> {
+        let LocalUsers(lookup) = self.local.as_ref()?;
+        let mut metadata = HeaderMap::new();
+        token.sign(&mut metadata);
+        lookup(&metadata)
     }
 
     async fn is_genuine(&self, token: &CallerIdentity, timeout: Duration) -> Result<bool, Status> {

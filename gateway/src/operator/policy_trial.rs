@@ -73,7 +73,10 @@ impl Admission {
                 notes.push(format!("quota {}: uncompactedBytes is not predicted", quota.name));
             }
             if quota.hard.bytes.is_some() && !self.mirrors(&prefix::range(&quota.prefix)) {
-                notes.push(format!("quota {}: bytes is not predicted, because no mirror has these keys", quota.name));
+                notes.push(format!(
+                    "quota {}: bytes is not predicted, because no mirror has these keys; THEN lacks those refusals",
+                    quota.name
+                ));
                 quota.hard.bytes = None;
             }
         }

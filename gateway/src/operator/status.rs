@@ -106,6 +106,7 @@ impl AdmissionState {
     pub(super) fn quota_status(&self, usage: Vec<BudgetUsage>) -> Value {
         let active_policy = self.active_policy.load();
         let quotas = active_policy.policy.quotas.iter().map(|quota| {
+            let is_shadow = quota.mode == Mode::Shadow;
             json!({
                 "quota": quota.name,
                 "prefix": quota.prefix.escape_ascii().to_string(),
@@ -113,7 +114,7 @@ impl AdmissionState {
                 "warnAtPercent": quota.warn_at.0,
                 "hardObjects": quota.hard.objects,
                 "hardObjectBytes": quota.hard.object_bytes,
-                "shadowRefused": (quota.mode == Mode::Shadow).then(|| self.metrics.shadow_refused_by_quota(&quota.name)),
+                "shadowRefused": is_shadow.then(|| self.metrics.shadow_refused_by_quota(&quota.name)),
                 "bytesUncounted": self.are_bytes_uncounted(quota),
             })
         });

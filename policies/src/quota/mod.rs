@@ -123,8 +123,6 @@ impl Resource {
     }
 }
 
-/// The error text for clients. It differs from etcd's text for a full database, because clients and operators react to
-/// that one differently.
 impl QuotaExceeded {
     /// The name of the quota, if the text is that of this error.
     pub fn quota_in(text: &str) -> Option<&str> {
@@ -133,6 +131,8 @@ impl QuotaExceeded {
     }
 }
 
+/// The error text for clients. It differs from etcd's text for a full database, because clients and operators react to
+/// that one differently.
 impl fmt::Display for QuotaExceeded {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let QuotaExceeded { quota, resource, prefix, used, hard, requested } = self;

@@ -64,7 +64,7 @@ impl<R: FnMut(Bytes) -> Result<Bytes, CallFailure>> MessageRewriter<R> {
                 let bytes = len.min(RESERVED_MAX);
                 self.permit = match self.may_refuse {
                     true => time::timeout(WAIT_MAX, self.memory.hold_beside_own(bytes)).await.ok(),
-                    // A stream waits for its own earlier messages too.
+                    // A watch waits for its own earlier messages too.
                     false => Some(self.memory.hold(bytes).await),
                 };
                 if self.permit.is_none() {

@@ -60,7 +60,7 @@ pub(super) struct ObjectBudget {
 #[derive(Debug, Default)]
 pub(super) struct GuardState(Option<(GuardedCount, Instant)>);
 
-/// The state of a budget at one revision.
+/// The state of a budget. The guard is read with the count, or before it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct GuardedCount {
     /// The revision of the count.

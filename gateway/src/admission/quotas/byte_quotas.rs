@@ -60,7 +60,7 @@ impl AdmissionState {
     pub(crate) fn are_bytes_uncounted(&self, quota: &Quota) -> bool {
         // The upstream is offered only the quotas that are enforced.
         let is_own =
-            quota.mode == Mode::Shadow || self.upstream_quotas.is_declined() && !self.upstream_quotas.holds(quota);
+            quota.mode == Mode::Shadow || self.upstream_quotas.is_declined() && !self.upstream_quotas.held_last(quota);
         is_own && counts_bytes(quota) && !self.byte_counts.can_count(quota)
     }
 }
@@ -162,7 +162,7 @@ impl<S> QuotaLayer<S> {
         if WARNINGS.check().is_ok() {
             tracing::warn!(
                 quota = quota.name,
-                "the quota's bytes are not enforced, because its keys are not mirrored and the cluster does not count them"
+                "the quota's bytes are not enforced, because neither a mirror nor the cluster counts them"
             );
         }
         Ok(None)

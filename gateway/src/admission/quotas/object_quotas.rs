@@ -65,7 +65,8 @@ impl<S: Handler> QuotaLayer<S> {
         for quota in &admitted.policy.policy.quotas {
             for put in &summary.puts {
                 let KeyRange::Key(key) = &summary.keys[put.key] else { continue };
-                if !key.starts_with(&quota.prefix) || self.admission.0.upstream_quotas.holds(quota) {
+                // A gateway that may no longer ask the cluster may not read the guards either.
+                if !key.starts_with(&quota.prefix) || self.admission.0.upstream_quotas.held_last(quota) {
                     continue;
                 }
                 let Some(limit) = quota.hard.objects else { continue };

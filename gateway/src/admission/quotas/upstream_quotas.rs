@@ -46,6 +46,12 @@ struct QuotaReport {
 impl UpstreamQuotas {
     /// Returns true if the upstream enforces this quota.
     pub(in crate::admission) fn holds(&self, quota: &Quota) -> bool {
+        let report = self.report.load();
+        !report.is_declined && report.quotas.contains(quota)
+    }
+
+    /// Returns true if the upstream enforced this quota when the gateway was last allowed to ask.
+    pub(super) fn held_last(&self, quota: &Quota) -> bool {
         self.report.load().quotas.contains(quota)
     }
 
@@ -63,7 +69,7 @@ impl UpstreamQuotas {
         self.report.store(Arc::new(QuotaReport { is_declined, ..QuotaReport::default() }));
     }
 
-    /// Keeps the confirmed quotas, because the cluster enforces them whether or not the gateway may ask for them.
+    /// Remembers the confirmed quotas, because the cluster enforces them whether or not the gateway may ask for them.
     fn record_denial(&self) {
         let quotas = self.report.load().quotas.clone();
         self.report.store(Arc::new(QuotaReport { quotas, usage: Vec::new(), is_declined: true }));
@@ -133,7 +139,7 @@ impl Admission {
                         }
                     }
                     // An etcd does not know the method, and a cluster of ours may deny the gateway permission. The
-                    // gateway enforces the quotas then.
+                    // gateway enforces the quotas then, as far as it can.
                     Err(status) if status.code() != Code::Unavailable => {
                         match denial(status.message()) {
                             Some(_) => self.0.upstream_quotas.record_denial(),

@@ -108,3 +108,15 @@ async fn without_enforced_rules_a_burst_waits_and_is_not_refused() {
         assert_eq!(answers.iter().filter(|answer| answer.status().0 != 0).count(), 0);
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_write_that_a_member_refuses_for_a_quota_is_reported_and_keeps_its_load() {
+    let text = "forebay: quota small exceeded: an object of 30001 bytes under a, limited to 100";
+    let member = move |_: Request| async move { grpc::refuse(tonic::Status::resource_exhausted(text)) };
+    let (gateway, registry) = local_gateway(&Config::default(), member);
+    let refused = call(&gateway.api(), put("a", 30_000)).await;
+    assert_eq!(refused.status(), (EXHAUSTED, text.into()));
+    assert_eq!(refused.headers["forebay-rule"], "small");
+    assert_eq!(metric_sum(&registry, "forebay_admission_refused_total", "small"), 1.0);
+    assert!(metric_sum(&registry, "forebay_admission_load_bytes_total", "") > 30_000.0);
+}
