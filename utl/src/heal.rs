@@ -201,8 +201,10 @@ impl Files {
     /// Finds the user that runs the member, who must be able to use the new files.
     fn owner(&self, member_dir: &Path) -> io::Result<Ownership> {
         // An interrupted run may have set the member's files aside, and left directories of root in their place.
-        let mut dirs: Vec<PathBuf> = aside_names(member_dir).take_while(|dir| dir.exists()).collect();
-        dirs.retain(|_| self.is_unfinished());
+        let mut dirs = Vec::new();
+        if self.is_unfinished() {
+            dirs.extend(aside_names(member_dir).take_while(|dir| dir.exists()));
+        }
         dirs.push(member_dir.to_owned());
         let of_dir = |dir: &PathBuf| {
             let of_db = Ownership::of_db(&dir.join("snap/db")).ok();

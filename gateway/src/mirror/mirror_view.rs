@@ -61,8 +61,8 @@ impl MirrorView {
         let range = (!identity.is_anonymous()).then(|| KeyRange::Key(Bytes::copy_from_slice(key)));
         match wait_until_fresh(&self.0, &mirror.0, &identity, false, &ReadCheck { range, revision: 0 }).await {
             Err(NotServable::Pass(MirrorOutcome::Unconfirmed)) => {
-                // The caller may not read the key, although it may write. Wait for the
-                // gateway's next heartbeat, which learns the upstream's revision with the gateway's own identity.
+                // The caller may not read the key, although it may write. Wait for the gateway's next heartbeat, which
+                // learns the upstream's revision with the gateway's own identity.
                 time::sleep(2 * HEARTBEAT).await;
                 mirror.0.reached.wait(self.0.rollback_detector.revision()).await;
                 self.0.is_serving(&mirror.0)

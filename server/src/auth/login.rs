@@ -35,10 +35,7 @@ impl Member {
 
     /// The user of the token in this metadata, if the member knows the token by now.
     pub fn user_of_token(&self, metadata: &http::HeaderMap) -> Option<String> {
-        match self.auth().identify(&Credentials::of(metadata, &http::Extensions::new())) {
-            IdentityLookup::As(caller) if !caller.user().is_empty() => Some(caller.user().to_owned()),
-            IdentityLookup::As(_) | IdentityLookup::Later(_) | IdentityLookup::Invalid => None,
-        }
+        self.auth().user_name(&Credentials::of(metadata, &http::Extensions::new()))
     }
 
     /// The credentials in a request. A stream keeps them to identify its caller repeatedly.

@@ -261,6 +261,14 @@ impl Auth {
         }
     }
 
+    /// The name of the user with these credentials, if the member knows it by now.
+    pub fn user_name(&self, credentials: &Credentials) -> Option<String> {
+        match self.identify(credentials) {
+            IdentityLookup::As(caller) if !caller.user().is_empty() => Some(caller.user().to_owned()),
+            IdentityLookup::As(_) | IdentityLookup::Later(_) | IdentityLookup::Invalid => None,
+        }
+    }
+
     fn by_token(&self, token: &HeaderValue) -> IdentityLookup {
         // A token that is not valid text becomes an empty one, and is refused like any invalid token.
         let token = std::str::from_utf8(token.as_bytes()).unwrap_or_default();

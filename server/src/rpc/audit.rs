@@ -11,7 +11,7 @@ use forebay_proto::methods::RequiredRights;
 use tonic::{Code, Status};
 
 use crate::{
-    auth::{AuditLog, IdentityLookup, InProcess},
+    auth::{AuditLog, InProcess},
     member::Member,
 };
 
@@ -33,10 +33,7 @@ impl AuditLine {
             return None;
         }
         let credentials = Member::credentials(request);
-        let user = match member.auth().identify(&credentials) {
-            IdentityLookup::As(caller) if !caller.user().is_empty() => Some(caller.user().into()),
-            IdentityLookup::As(_) | IdentityLookup::Later(_) | IdentityLookup::Invalid => None,
-        };
+        let user = member.auth().user_name(&credentials).map(String::into_boxed_str);
         Some(AuditLine {
             method: request.uri().path().into(),
             user,
