@@ -14,6 +14,7 @@ pub mod login;
 pub mod process;
 pub mod raw;
 pub mod separate_cores;
+pub mod statistics;
 #[cfg(feature = "programs")]
 pub mod tiers;
 #[cfg(feature = "programs")]

@@ -83,8 +83,8 @@ pub(super) fn inspect(path: &Path, wal_dir: Option<&Path>) -> DataDir {
         Err(error) => found.db_error = Some(error.to_string()),
     }
     if found.db.is_some() && found.wal_segments > 0 {
-        let checks = check::check(path, wal_dir, Duration::from_secs(1));
-        found.check_error = checks.into_iter().find_map(|check| check.found.err()).map(|error| error.to_string());
+        let checked = check::must_be_whole(path, wal_dir, Duration::from_secs(1));
+        found.check_error = checked.err().map(|error| error.to_string());
     }
     found
 }

@@ -83,8 +83,8 @@ pub fn check(path: &Path, wal_dir: Option<&Path>, wait: Duration) -> Vec<Check> 
 }
 
 /// Runs all checks and returns the first error.
-pub fn must_be_whole(path: &Path, wait: Duration) -> Result<()> {
-    check(path, None, wait).into_iter().try_for_each(|check| check.found.map(drop))
+pub fn must_be_whole(path: &Path, wal_dir: Option<&Path>, wait: Duration) -> Result<()> {
+    check(path, wal_dir, wait).into_iter().try_for_each(|check| check.found.map(drop))
 }
 
 fn digest(path: &Path) -> Result<String> {

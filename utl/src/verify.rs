@@ -39,7 +39,7 @@ pub fn verify(snapshot: &Path, scratch: &Path, skip_hash_check: bool) -> Result<
         bump_revision: 0,
     };
     restore.run()?;
-    check::must_be_whole(&data_dir, wait)?;
+    check::must_be_whole(&data_dir, None, wait)?;
     let path = files::db_path(&data_dir);
     let db = files::open_read_only(&path, wait)?;
     let txn = db.begin_read();

@@ -13,7 +13,7 @@ use super::{
     meter::Latencies,
     run::{Measurements, Plan, milliseconds},
 };
-use crate::check;
+use crate::{check, statistics::median};
 
 pub const PERCENTILES: [f64; 7] = [50.0, 75.0, 90.0, 95.0, 99.0, 99.9, 99.99];
 
@@ -114,16 +114,12 @@ pub struct Ratio {
 
 impl Ratio {
     fn of(values: impl Iterator<Item = f64>) -> Option<Ratio> {
-        let (mut values, without): (Vec<f64>, Vec<f64>) = values.partition(|value| value.is_finite());
+        let (values, without): (Vec<f64>, Vec<f64>) = values.partition(|value| value.is_finite());
         if values.is_empty() && without.is_empty() {
             return None;
         }
-        values.sort_by(f64::total_cmp);
-        let at = |place: usize| values.get(place).copied().unwrap_or(f64::NAN);
-        let last = values.len().saturating_sub(1);
-        // With an even number of values, the median is the mean of the two in the middle.
-        let median = f64::midpoint(at(last / 2), at(values.len() / 2));
-        Some(Ratio { median, min: at(0), max: at(last), without: without.len() })
+        let [min, max] = [f64::min, f64::max].map(|pick| values.iter().copied().fold(f64::NAN, pick));
+        Some(Ratio { median: median(values).unwrap_or(f64::NAN), min, max, without: without.len() })
     }
 }
 

@@ -20,6 +20,7 @@ use anyhow::{Context as _, ensure};
 use clap::Parser;
 use forebay_loadtest::{
     process::{children_cpu, free_address},
+    statistics::median,
     tiers,
 };
 use futures::{StreamExt as _, TryStreamExt as _};
@@ -104,8 +105,7 @@ fn compare_bench(options: &Options, benchmark: &Path) -> anyhow::Result<()> {
         );
         ratios.push(of_ours / of_benchmark);
     }
-    ratios.sort_by(f64::total_cmp);
-    let median = ratios[ratios.len() / 2];
+    let median = median(ratios).unwrap_or(f64::NAN);
     println!("median x{median:.2}; all {} requests of each turn were reported", options.total);
     ensure!(median >= 1.0, "forebay bench costs more CPU than etcd's benchmark");
     Ok(())

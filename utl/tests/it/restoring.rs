@@ -37,7 +37,7 @@ fn a_snapshot_comes_back_as_a_member_of_a_new_cluster() {
     restore.initial_cluster.push(("m2".to_owned(), vec!["http://b:2380".to_owned()]));
     let restored = restore.run().unwrap();
     assert_eq!(restored.revision, 306);
-    check::must_be_whole(&restore.data_dir, WAIT).unwrap();
+    check::must_be_whole(&restore.data_dir, None, WAIT).unwrap();
     let path = db_path(&restore.data_dir);
     assert_eq!(hash(&path), hash(&snapshot));
     let db = open_read_only(&path, WAIT).unwrap();
@@ -82,7 +82,7 @@ fn a_bumped_revision_is_marked_as_compacted() {
     assert_eq!((schema::RevisionKey::parse(&key), value.len()), (Some((1306, 0, false)), 0));
     let hash = hashkv::hash(&db.begin_read(), Path::new("db"), 0).unwrap();
     assert_eq!((hash.revision, hash.compact_revision), (1306, 1306));
-    check::must_be_whole(&restore.data_dir, WAIT).unwrap();
+    check::must_be_whole(&restore.data_dir, None, WAIT).unwrap();
     let too_far = Restore { bump_revision: u64::MAX, data_dir: dir.path().join("other"), ..restore };
     assert!(too_far.run().is_err() && !too_far.data_dir.exists());
     assert!(Restore { bump_revision: u64::MAX / 2 - 1_000_000, ..too_far }.run().is_err(), "writes need revisions too");
@@ -145,7 +145,7 @@ fn a_failed_restore_leaves_nothing_behind() {
     good.run().unwrap();
     let error = good.run().unwrap_err().to_string();
     assert!(error.contains("not empty"), "{error}");
-    check::must_be_whole(&good.data_dir, WAIT).unwrap();
+    check::must_be_whole(&good.data_dir, None, WAIT).unwrap();
 }
 
 #[test]
@@ -190,7 +190,7 @@ fn a_file_in_use_is_refused_and_one_that_is_read_stays_as_it_is() {
     drop(running);
     hash(&path);
     status::status(&path).unwrap();
-    check::must_be_whole(&path, WAIT).unwrap();
+    check::must_be_whole(&path, None, WAIT).unwrap();
     assert_eq!((fs::read(&path).unwrap(), fs::metadata(&path).unwrap().modified().unwrap()), before);
     let missing = dir.path().join("typo");
     assert!(hashkv::hash_file(&missing, 0, WAIT).is_err() && !missing.exists());

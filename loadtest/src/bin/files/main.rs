@@ -28,6 +28,7 @@ use clap::{Parser as _, ValueEnum as _};
 use forebay_loadtest::{
     client::{Connection, Target},
     process::{Process, etcd_flags, free_address},
+    statistics::median,
 };
 use forebay_proto::etcdserverpb::{
     CompactionRequest, StatusRequest, kv_client::KvClient, maintenance_client::MaintenanceClient,
@@ -96,9 +97,8 @@ fn each(runtime: &tokio::runtime::Runtime, options: &Options, phase: Phase) -> a
 fn rounds(runtime: &tokio::runtime::Runtime, options: &Options, phase: Phase) -> anyhow::Result<Vec<Figures>> {
     let rounds = (0..ROUNDS).map(|_| each(runtime, options, phase)).collect::<anyhow::Result<Vec<_>>>()?;
     let middle = |target: usize, figure: usize| {
-        let mut values: Vec<f64> = rounds.iter().map(|round| round[target][figure].1).collect();
-        values.sort_by(f64::total_cmp);
-        (rounds[0][target][figure].0, values[ROUNDS / 2])
+        let values = rounds.iter().map(|round| round[target][figure].1);
+        (rounds[0][target][figure].0, median(values).unwrap_or(f64::NAN))
     };
     let figures = |target: usize| (0..rounds[0][target].len()).map(|figure| middle(target, figure)).collect();
     Ok((0..options.targets().len()).map(figures).collect())

@@ -1,5 +1,7 @@
 //! Prints the table of results.
 
+use forebay_loadtest::statistics::median;
+
 /// The measurements of one run.
 #[derive(Clone, Copy, Debug)]
 pub struct Figures {
@@ -47,16 +49,17 @@ impl<'a> Row<'a> {
     /// Returns the store's CPU time for each operation through a front tier, in microseconds.
     pub fn upstream_us(&self, front: &str) -> f64 {
         let runs = self.runs.iter().filter(|(name, _)| *name == front).flat_map(|(_, runs)| runs);
-        median(runs.map(|run| run.upstream_us))
+        median(runs.map(|run| run.upstream_us)).unwrap_or(f64::NAN)
     }
 
     /// Prints the medians of all rounds, absolute and relative to the direct run of the same round.
     pub fn print(&self) {
         let Some((_, direct)) = self.runs.first() else { return };
         for (index, (front, runs)) in self.runs.iter().enumerate() {
-            let all = |of: fn(&Figures) -> f64| median(runs.iter().map(of));
-            let multiple =
-                |of: fn(&Figures) -> f64| median(runs.iter().zip(direct).map(|(run, base)| of(run) / of(base)));
+            let all = |of: fn(&Figures) -> f64| median(runs.iter().map(of)).unwrap_or(f64::NAN);
+            let multiple = |of: fn(&Figures) -> f64| {
+                median(runs.iter().zip(direct).map(|(run, base)| of(run) / of(base))).unwrap_or(f64::NAN)
+            };
             print!("{:<13} {front:<11} {:>10.1} /s {:>10.2} us CPU", self.name, all(|f| f.rate), all(|f| f.own_us));
             if index > 0 {
                 print!(" + {:.2} upstream, {:.4} requests", all(|f| f.upstream_us), all(|f| f.requests));
@@ -80,10 +83,4 @@ impl<'a> Row<'a> {
 pub fn print_goal(what: &str, is: f64, goal: f64, is_least: bool) {
     let (word, reached) = if is_least { ("least", is >= goal) } else { ("most", is <= goal) };
     println!("    {} {what}: {is:.3}, goal: at {word} {goal}", if reached { "reached" } else { "MISSED " });
-}
-
-fn median(values: impl Iterator<Item = f64>) -> f64 {
-    let mut values: Vec<f64> = values.collect();
-    values.sort_by(f64::total_cmp);
-    values[values.len() / 2]
 }

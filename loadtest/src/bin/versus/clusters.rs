@@ -12,6 +12,7 @@ use bytes::Bytes;
 use forebay_loadtest::{
     client::{Connection, Target},
     process::{Process, etcd_flags, free_address},
+    statistics::median,
     work::Work,
 };
 use forebay_proto::etcdserverpb::{
@@ -19,10 +20,7 @@ use forebay_proto::etcdserverpb::{
 };
 use tokio::{task::JoinSet, time::sleep};
 
-use crate::{
-    CLIENTS, CONNECTIONS, KEYS, Options,
-    report::{Figures, median},
-};
+use crate::{CLIENTS, CONNECTIONS, KEYS, Options, report::Figures};
 
 /// The timeout of all steps that have no fixed duration.
 const LIMIT: Duration = Duration::from_secs(300);

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::Context as _;
-use forebay_loadtest::work::WorkResult;
+use forebay_loadtest::{statistics::median, work::WorkResult};
 
 use crate::targets::Target;
 
@@ -77,10 +77,4 @@ pub fn print(work: &str, targets: &[Target], rounds: &[Vec<Option<Figures>>]) {
         }
         println!();
     }
-}
-
-pub fn median(values: impl Iterator<Item = f64>) -> Option<f64> {
-    let mut values: Vec<f64> = values.collect();
-    values.sort_by(f64::total_cmp);
-    values.get(values.len() / 2).copied()
 }
