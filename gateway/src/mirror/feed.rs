@@ -13,8 +13,8 @@
 //!   listed again. Then watches continue where they were.
 //! - The upstream was restored to an older state, is another cluster, or has other keys than the mirror: the same, but
 //!   every watch ends as compacted.
-//! - Loading the history takes too long: the keys are listed at the current revision instead. The mirror has served
-//!   nothing yet.
+//! - The history takes too long to load, or does not fit: the keys are listed at the current revision instead. The
+//!   mirror has served nothing yet.
 //! - The mirror lags for too long: it is listed again. Then watches continue where they were.
 //! - Auth is enabled and the gateway has no user, the upstream has namespaces, or the keys do not fit: there is no
 //!   mirror. Its streams end, and clients resume them at the upstream.
@@ -116,6 +116,10 @@ pub(super) struct MirrorFeed {
     /// Kept as long as the mirror's revisions only grow.
     reached: Arc<RevisionWaiters>,
     scope: MirrorScope,
+    /// True if a new mirror of this scope begins without history.
+    skips_history: bool,
+    /// The revision at which the history ends, if the current session began with a list at a past revision.
+    history_end: Option<i64>,
     /// True if the upstream's history does not continue that of the mirror, and so not what watchers have seen.
     is_contradicted: bool,
     /// How long the mirror may lag before it is listed again.
@@ -140,6 +144,8 @@ impl MirrorFeed {
             file_failures: 0,
             reached: Arc::default(),
             scope,
+            skips_history: false,
+            history_end: None,
             is_contradicted: false,
             behind_max: BEHIND,
             orphaned_at: Instant::now(),
@@ -155,6 +161,12 @@ impl MirrorFeed {
         loop {
             let began = Instant::now();
             let (listed, end) = self.session().await;
+            let reached = self.mirror.as_ref().map_or(0, Mirror::revision);
+            let end = match (end, self.history_end.take()) {
+                // The keys that did not fit may have been deleted since.
+                (FeedError::TooLarge, Some(history_end)) if reached < history_end => FeedError::Late,
+                (end, _) => end,
+            };
             self.state.suspend();
             self.state.metrics.rebuild(end.reason());
             let is_repeated = std::mem::replace(&mut last_reason, end.reason()) == end.reason() && !listed;
@@ -183,7 +195,7 @@ impl MirrorFeed {
                     self.is_contradicted = true;
                 }
                 FeedError::TooLarge if self.scope == MirrorScope::All && !self.config.prefixes.is_empty() => {
-                    self.scope = MirrorScope::Reduced;
+                    (self.scope, self.skips_history) = (MirrorScope::Reduced, false);
                     self.drop_mirror().await;
                     continue;
                 }
@@ -192,9 +204,7 @@ impl MirrorFeed {
                     self.drop_mirror().await;
                 }
                 FeedError::Late => {
-                    if !self.is_resumed {
-                        self.config.past_revisions = 0;
-                    }
+                    self.skips_history |= !self.is_resumed;
                     self.drop_mirror().await;
                     continue;
                 }
@@ -210,8 +220,7 @@ impl MirrorFeed {
                 FeedError::TooLarge => {
                     self.drop_mirror().await;
                     self.state.set_unavailable();
-                    // The keys may have been deleted since the past revision that was listed.
-                    self.config.past_revisions = 0;
+                    self.skips_history = true;
                     // Only this task handles a rollback, after which the keys may also fit.
                     let mut rollbacks = self.state.rollbacks();
                     if time::timeout(PAUSE_TOO_LARGE, rollbacks.wait_for(Option::is_some)).await.is_ok() {
@@ -378,10 +387,11 @@ impl MirrorFeed {
     /// Fills the mirror from a list.
     async fn list(&mut self, present: i64) -> Result<(), FeedError> {
         let begin = match self.mirror {
-            None => past(present, &self.config),
+            None if !self.skips_history => past(present, &self.config),
             // Do not load history again, because it may contain the reason why the mirror is built again.
-            Some(_) => present,
+            _ => present,
         };
+        self.history_end = (begin < present).then_some(present);
         let load = match self.list_at(begin).await {
             Err(FeedError::Compacted) if begin < present => {
                 let key = self.ranges().iter().next().map_or_else(Bytes::new, |range| range.key_and_range_end().0);

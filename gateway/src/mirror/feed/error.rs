@@ -43,8 +43,8 @@ pub(crate) enum FeedError {
     /// The audit found a difference between the mirror and the upstream.
     #[error("an audit found that the mirror differs from the upstream")]
     Audit,
-    /// Loading the history for the window takes too long.
-    #[error("loading the history from the upstream takes too long")]
+    /// Loading the history for the window takes too long, or too much memory.
+    #[error("loading the history from the upstream takes too long, or too much memory")]
     Late,
     /// The watch lags for so long that a new list is faster.
     #[error("the mirror has lagged behind the upstream for too long")]

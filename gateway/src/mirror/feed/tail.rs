@@ -380,6 +380,10 @@ impl WatchTail<'_> {
         if self.mirror.lasting_bytes() > self.config.max_bytes {
             return Err(FeedError::TooLarge.into());
         }
+        // While one prefix has a backlog and another one is quiet, the whole backlog waits. A list needs less memory.
+        if protocol.parked_bytes() > self.config.max_bytes {
+            return Err(if self.due.is_some() { FeedError::Late } else { FeedError::Behind }.into());
+        }
         Ok(())
     }
 

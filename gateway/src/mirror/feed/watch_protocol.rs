@@ -79,6 +79,8 @@ pub(super) struct WatchProtocol {
     fragments: Option<(i64, Vec<Event>)>,
     /// With several watchers: events that wait until all watchers are known to have passed their revision.
     parked: BTreeMap<i64, Vec<Event>>,
+    /// The memory of the parked events.
+    parked_bytes: u64,
     /// With several watchers: the last revision of each one's events.
     passed: Vec<i64>,
 }
@@ -88,12 +90,27 @@ impl WatchProtocol {
     pub(super) fn new(cluster_id: u64, watchers: usize, whole: bool, next: i64) -> WatchProtocol {
         assert!(watchers > 0 && (!whole || watchers == 1), "all keys are watched by one watcher");
         let (fragments, parked, passed) = (None, BTreeMap::new(), vec![0; watchers]);
-        WatchProtocol { cluster_id, watchers, whole, next, delivered: false, fragments, parked, passed }
+        WatchProtocol {
+            cluster_id,
+            watchers,
+            whole,
+            next,
+            delivered: false,
+            fragments,
+            parked,
+            parked_bytes: 0,
+            passed,
+        }
     }
 
     /// Returns whether events wait for a progress notification.
     pub(super) fn is_parking(&self) -> bool {
         !self.parked.is_empty()
+    }
+
+    /// Returns the memory of the events that wait.
+    pub(super) fn parked_bytes(&self) -> u64 {
+        self.parked_bytes
     }
 
     /// Takes the next message of the stream.
@@ -148,6 +165,7 @@ impl WatchProtocol {
         }
         let later = self.parked.split_off(&(revision + 1));
         let due = std::mem::replace(&mut self.parked, later);
+        self.parked_bytes -= due.values().flatten().map(memory_of).sum::<u64>();
         self.next = revision + 1;
         self.delivered = true;
         due.into_iter()
@@ -183,6 +201,7 @@ impl WatchProtocol {
                 continue;
             }
             if self.watchers > 1 {
+                self.parked_bytes += events.iter().map(memory_of).sum::<u64>();
                 self.parked.entry(at).or_default().extend(events);
                 continue;
             }
@@ -207,6 +226,10 @@ pub(crate) fn split_unfinished(events: &mut Vec<Event>) -> Vec<Event> {
 
 fn mod_revision(event: &Event) -> i64 {
     event.kv.as_ref().map_or(0, |kv| kv.mod_revision)
+}
+
+fn memory_of(event: &Event) -> u64 {
+    (size_of::<Event>() + event.kv.as_ref().map_or(0, |kv| kv.key.len() + kv.value.len())) as u64
 }
 
 /// Returns whether members of this version send progress notifications only after all events that they cover. Older
@@ -365,6 +388,7 @@ mod tests {
         ];
         assert_eq!(steps, expected);
         assert!(several.is_parking(), "what is at 8 waits on");
+        assert_eq!(several.parked_bytes(), memory_of(&event("a", 8)));
     }
 
     #[test]

@@ -279,7 +279,10 @@ impl PrivateWatch {
                 () = time::sleep_until(open.progress_request_at), if self.requests_progress => {
                     request_progress(&open.requests);
                     open.progress_allowed_at = Instant::now() + PROGRESS_PAUSE;
-                    open.progress_request_at = open.progress_allowed_at;
+                    // A member does not answer for a watch that starts after its revision, as on an idle cluster.
+                    let latest = self.state.rollback_detector.revision().max(*self.awaited.borrow());
+                    let pause = if self.request.start_revision > latest { PROGRESS_LATER } else { PROGRESS_PAUSE };
+                    open.progress_request_at = Instant::now() + pause;
                     continue;
                 }
                 Ok(()) = self.awaited.changed() => {

@@ -116,13 +116,26 @@ async fn a_large_delete_does_not_switch_the_mirror_off() {
 
 #[tokio::test(start_paused = true)]
 async fn keys_that_were_deleted_do_not_keep_the_mirror_off() {
+    // The key comes with the list, or with the watch.
+    for past_revisions in [1, 2] {
+        let etcd = FakeEtcd::new();
+        etcd.put("k", &"v".repeat(2 * MIB));
+        etcd.delete("k");
+        let mirror = MirrorConfig { max_bytes: 100_000, past_revisions, ..MirrorConfig::default() };
+        let setup = Setup::over(etcd, mirror).await;
+        assert_eq!(setup.metric("forebay_mirror_rebuilds_total", "too_large"), 0.0);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_backlog_that_waits_for_a_quiet_prefix_is_replaced_by_a_list() {
     let etcd = FakeEtcd::new();
-    etcd.put("k", &"v".repeat(MIB));
-    etcd.delete("k");
-    let mirror = MirrorConfig { max_bytes: 100_000, past_revisions: 1, ..MirrorConfig::default() };
-    let setup = Setup::start(etcd, Config { mirror: Some(mirror), ..Config::default() });
-    sleep(Duration::from_secs(300)).await;
-    setup.serving().await;
+    let last = (0..300).map(|_| etcd.put("a/k", &"v".repeat(10_000))).max();
+    let prefixes = vec!["a/".into(), "c/".into()];
+    let mirror = MirrorConfig { max_bytes: 200_000, prefixes, is_confined: true, ..MirrorConfig::default() };
+    let setup = Setup::over(etcd, mirror).await;
+    assert_eq!(setup.metric("forebay_mirror_rebuilds_total", "late"), 1.0);
+    assert_eq!((Some(setup.get("a/k").await.kvs[0].mod_revision), setup.served("hit")), (last, 1.0));
 }
 
 #[tokio::test(start_paused = true)]
