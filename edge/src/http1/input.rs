@@ -94,11 +94,7 @@ impl<S: AsyncRead + Unpin> Input<S> {
     /// This future may be dropped without losing data. Call the function again to continue.
     pub(super) async fn head(&mut self, header_timeout: Duration) -> Result<Option<Bytes>, NoHead> {
         loop {
-            // Old clients send an empty line after a body.
-            while matches!(self.buffer.first(), Some(b'\r' | b'\n')) {
-                self.buffer.advance(1);
-                self.finder = HeadFinder::default();
-            }
+            self.skip_empty_lines();
             if let Some(len) = self.finder.find(&self.buffer) {
                 (self.finder, self.deadline) = (HeadFinder::default(), None);
                 return Ok(Some(self.buffer.split_to(len).freeze()));
@@ -235,10 +231,23 @@ impl<S: AsyncRead + Unpin> Input<S> {
 
     /// Waits until the client closes its side. If the client sends another request first, this never resolves.
     pub(super) fn poll_end(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if self.buffer.is_empty() && ready!(self.poll_read(cx))? == 0 {
-            return Poll::Ready(Ok(()));
+        loop {
+            self.skip_empty_lines();
+            if !self.buffer.is_empty() {
+                return Poll::Pending;
+            }
+            if ready!(self.poll_read(cx))? == 0 {
+                return Poll::Ready(Ok(()));
+            }
         }
-        Poll::Pending
+    }
+
+    /// Skips line ends between two requests. Old clients send one after a body.
+    fn skip_empty_lines(&mut self) {
+        while matches!(self.buffer.first(), Some(b'\r' | b'\n')) {
+            self.buffer.advance(1);
+            self.finder = HeadFinder::default();
+        }
     }
 }
 

@@ -114,9 +114,9 @@ async fn a_client_that_half_closes_after_a_slow_body_gets_its_response() {
 
 #[tokio::test(start_paused = true)]
 async fn a_call_is_cancelled_as_soon_as_its_client_gives_up() {
-    for path in ["/never", "/endless"] {
+    for (path, empty_line) in [("/never", ""), ("/endless", ""), ("/never", "\r\n"), ("/endless", "\r\n")] {
         let (mut client, serving, _leaving) = connect();
-        client.write_all(format!("GET {path} HTTP/1.1\r\n\r\n").as_bytes()).await.unwrap();
+        client.write_all(format!("GET {path} HTTP/1.1\r\n\r\n{empty_line}").as_bytes()).await.unwrap();
         tokio::time::sleep(Duration::from_secs(3600)).await;
         assert!(!serving.is_finished());
         drop(client);
