@@ -27,6 +27,8 @@ const PAGE: i64 = 1000;
 const PAGES_AHEAD: usize = 1024;
 /// Interval at which the number of copied keys is printed.
 const REPORT: Duration = Duration::from_secs(30);
+/// The folders in which Forebay keeps the state of one cluster. Stored quotas would apply to the copy itself.
+const CLUSTER_STATE: [&[u8]; 3] = [b"forebay/quotas/", b"forebay/quota/", b"forebay/gateways/"];
 
 /// A copy from one cluster to another.
 struct Mirror {
@@ -96,12 +98,14 @@ impl Mirror {
         progress.step(|| format!("{} keys copied", self.total.get()));
     }
 
-    /// Returns the name of a key in the destination.
-    fn renamed(&self, key: &Bytes) -> Bytes {
-        match key.strip_prefix(&self.prefix[..]) {
+    /// Returns the name of a key in the destination, or `None` if the key is not copied.
+    fn renamed(&self, key: &Bytes) -> Option<Bytes> {
+        let renamed: Bytes = match key.strip_prefix(&self.prefix[..]) {
             Some(rest) => [&self.new_prefix[..], rest].concat().into(),
             None => key.clone(),
-        }
+        };
+        let is_cluster_state = CLUSTER_STATE.iter().any(|folder| renamed.starts_with(folder));
+        (!is_cluster_state || self.new_prefix.starts_with(b"forebay/")).then_some(renamed)
     }
 
     /// Returns the first key and the end of the copied range.
@@ -119,7 +123,8 @@ impl Mirror {
             let mut progress = Progress::new();
             while let Some(page) = pages.recv().await {
                 for KeyValue { key, value, .. } in page {
-                    let put = PutRequest { key: self.renamed(&key), value, ..PutRequest::default() };
+                    let Some(key) = self.renamed(&key) else { continue };
+                    let put = PutRequest { key, value, ..PutRequest::default() };
                     let send = async |channel, ask| stubs::kv(channel).put(ask).await;
                     self.destination.call(RetryPolicy::Never, None, put, send).await?;
                     self.copied(&mut progress);
@@ -166,27 +171,27 @@ impl Mirror {
             }
             let revision = |event: &Event| event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
             for same in message.response.events.chunk_by(|a, b| revision(a) == revision(b)) {
-                for events in same.chunks(self.txn_ops_max) {
-                    let success = events.iter().map(|event| self.operation(event)).collect();
-                    let ask = TxnRequest { success, ..TxnRequest::default() };
+                let all: Vec<RequestOp> = same.iter().filter_map(|event| self.operation(event)).collect();
+                for operations in all.chunks(self.txn_ops_max) {
+                    let ask = TxnRequest { success: operations.to_vec(), ..TxnRequest::default() };
                     let send = async |channel, ask| stubs::kv(channel).txn(ask).await;
                     self.destination.call(RetryPolicy::Never, None, ask, send).await?;
-                    events.iter().for_each(|_| self.copied(&mut progress));
+                    operations.iter().for_each(|_| self.copied(&mut progress));
                 }
             }
         }
         Err(Error::Local("watch is canceled by the server".to_owned()))
     }
 
-    fn operation(&self, event: &Event) -> RequestOp {
+    fn operation(&self, event: &Event) -> Option<RequestOp> {
         let KeyValue { key, value, .. } = event.kv.clone().unwrap_or_default();
-        let key = self.renamed(&key);
+        let key = self.renamed(&key)?;
         let request = match event.r#type() {
             EventType::Put => Request::RequestPut(PutRequest { key, value, ..PutRequest::default() }),
             EventType::Delete => {
                 Request::RequestDeleteRange(DeleteRangeRequest { key, ..DeleteRangeRequest::default() })
             }
         };
-        RequestOp { request: Some(request) }
+        Some(RequestOp { request: Some(request) })
     }
 }

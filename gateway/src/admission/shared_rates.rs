@@ -156,7 +156,8 @@ async fn exchange(
         Response::ResponseRange(range) => Some(range.kvs),
         _ => None,
     });
-    let gateways = listed.unwrap_or_default().into_iter().map(|kv| {
+    // A key without a lease was copied from another cluster, and would keep its share for ever.
+    let gateways = listed.unwrap_or_default().into_iter().filter(|kv| kv.lease != 0).map(|kv| {
         let name = String::from_utf8_lossy(&kv.key[folder.len().min(kv.key.len())..]).into_owned();
         // A gateway whose value cannot be read has no demand.
         (name, serde_json::from_slice(&kv.value).unwrap_or_default())
