@@ -290,8 +290,9 @@ function problemCard(title, findings, items) {
 
 function problem(finding, isLinked) {
   const [view, title] = VIEWS.find(([name]) => name === detailsOf(finding));
-  // The console may be open at another address than the one that the process knows.
-  const command = finding.next?.replace(/https?:\/\/[^\s,/'"]+/g, url => url === state.doctor.url ? location.origin : url);
+  // The console may be open at another address than the one that the process knows. Commands cannot use a proxy's path.
+  const ownUrl = location.pathname.startsWith('/console/') ? location.origin : state.doctor.url;
+  const command = finding.next?.replace(/https?:\/\/[^\s,/'"]+/g, url => url === state.doctor.url ? ownUrl : url);
   return el('li', {}, el('span', { class: finding.verdict === 'FAIL' ? 'bad' : 'warn' }, finding.verdict === 'FAIL' ? 'Failure' : 'Warning'), ` ${finding.check}: ${finding.evidence}. `,
     isLinked && el('a', { href: `#${view}` }, title), command ? el('pre', { tabindex: 0, title: 'Run this to see more' }, command) : null);
 }
@@ -467,9 +468,9 @@ function refusals() {
         row.retryAfterMillis === null ? 'waiting does not help' : lasting(row.retryAfterMillis / 1000), row.error,
         el('button', { class: 'link', onclick: () => explainRefusal(row) }, 'what now?')]), state.refusals ? 'no request was refused' : needsGateway())),
     card('Refused since the start, by rule', 'w6', table(['RULE OR QUOTA', 'REASON', 'REFUSED', 'NOW/s'], totals.map(([{ rule, reason }, value]) => [rule, reason, value,
-      number(0, count(rate('forebay_admission_refused_total', labels => labels.rule === rule && labels.reason === reason)))]), 'no request was refused')),
+      number(0, count(rate('forebay_admission_refused_total', labels => labels.rule === rule && labels.reason === reason)))]), isGateway() ? 'no request was refused' : needsGateway())),
     card('What rules that only count would refuse', 'w6', table(['RULE', 'REASON', 'WOULD REFUSE'], (now().page.get('forebay_admission_shadow_refused_total') || [])
-      .filter(([, value]) => value > 0).map(([{ rule, reason }, value]) => [rule, reason, value]), 'no rule that only counts would refuse anybody')),
+      .filter(([, value]) => value > 0).map(([{ rule, reason }, value]) => [rule, reason, value]), isGateway() ? 'no rule that only counts would refuse anybody' : needsGateway())),
   ];
 }
 
@@ -569,6 +570,7 @@ function watches() {
       ['built anew', count(sum('forebay_mirror_rebuilds_total'))], ['pages that differed in audits', count(sum('forebay_mirror_audits_total', labels => labels.outcome === 'different'))],
     ])),
   ] : [];
+  if (!isMirroring() && !isMember()) return [card('The mirror', '', el('p', { class: 'soft' }, 'This gateway has no mirror. It forwards all reads and watches.'))];
   return [...mirror, ...(isMember() ? [
     figure('Watchers at this member', count(sum('etcd_debugging_mvcc_watcher_total')), series('etcd_debugging_mvcc_watcher_total'), 'w4'),
     figure('Slow watchers', count(sum('etcd_debugging_mvcc_slow_watcher_total')), series('etcd_debugging_mvcc_slow_watcher_total'), 'w4'),
@@ -650,7 +652,7 @@ async function call(method, body) {
   if (token) headers.authorization = token;
   const response = await fetch(`${ROOT}v3/${method}`, { method: 'POST', headers, body: JSON.stringify(body) });
   const text = await response.text();
-  if (response.status === 404) throw new Error('this port has no API: open the console on a client port');
+  if (response.status === 404) throw new Error('this port has no JSON API: it is no client port, or the member has --enable-grpc-gateway=false');
   let answer;
   try { answer = JSON.parse(text); } catch { throw new Error(text.slice(0, 200)); }
   if (!response.ok) throw new Error(answer.error || answer.message);
@@ -658,36 +660,40 @@ async function call(method, body) {
 }
 
 const FOLDERS = 200;
-const view = { prefix: '', key: null, versions: [], against: null };
+const view = { prefix: '', key: null, versions: [], failure: null, against: null };
 
 /**
- * Returns a row for each folder under a prefix, from the key `from` on. It requests one key for each folder, and never
- * lists all keys. `next` is the first key that has no row.
+ * Returns a row for each folder under a prefix, from the key `from` on. It skips the keys within folders, and gives up
+ * when `isWanted` returns false. `next` is the first key that has no row.
  */
-async function listing(prefix, from) {
+async function listing(prefix, from, isWanted) {
   const start = toBytes(prefix), end = prefix ? behind(start) : new Uint8Array([0]);
   let cursor = from ?? (start.length ? start : new Uint8Array([0]));
   const rows = [];
-  let left = null, total = null;
-  for (;;) {
-    const answer = await call('kv/range', { key: toBase64(cursor), range_end: toBase64(end), limit: '1', keys_only: true });
-    const remaining = Number(answer.count || 0);
-    if (left !== null) rows[rows.length - 1].count = left - remaining;
-    left = remaining;
+  let limit = 1, total = null;
+  while (isWanted()) {
+    const answer = await call('kv/range', { key: toBase64(cursor), range_end: toBase64(end), limit: String(limit), keys_only: true });
+    const remaining = Number(answer.count || 0), before = rows.length;
     total ??= remaining;
-    if (!answer.kvs?.length) break;
-    const key = fromBase64(answer.kvs[0].key);
-    if (rows.length === FOLDERS) return { rows, total, next: key };
-    const slash = key.indexOf(0x2f, Math.max(start.length, 1));
-    const isFolder = slash >= 0 && slash < key.length - 1;
-    rows.push({ name: shown(isFolder ? key.slice(0, slash + 1) : key), isFolder, count: remaining });
-    cursor = isFolder ? behind(key.slice(0, slash + 1)) : Uint8Array.from([...key, 0]);
-    if (cursor.length === 1 && cursor[0] === 0) break;
+    for (const [at, kv] of (answer.kvs || []).entries()) {
+      const key = fromBase64(kv.key), slash = key.indexOf(0x2f, Math.max(start.length, 1));
+      const isFolder = slash >= 0 && slash < key.length - 1;
+      const name = shown(isFolder ? key.slice(0, slash + 1) : key), last = rows.at(-1);
+      if (last?.isFolder && last.name === name) continue;
+      // A row counts all keys from its first one on, until the next row takes its own away.
+      if (last) last.count -= remaining - at;
+      if (rows.length === FOLDERS) return { rows, total, next: key };
+      rows.push({ name, isFolder, count: remaining - at });
+      cursor = isFolder ? behind(key.slice(0, slash + 1)) : Uint8Array.from([...key, 0]);
+    }
+    if (!answer.more || rows.length === before) break;
+    // etcd counts all remaining keys for each request. So requests grow while their keys give new rows.
+    limit = Math.min(4 * (rows.length - before), FOLDERS + 1 - rows.length);
   }
   return { rows, total };
 }
 
-/** Returns up to 20 versions of a key, newest first. It stops at compacted revisions. */
+/** Returns up to 20 versions of a key, newest first. It stops at compacted revisions, or with a `failure`. */
 async function versionsOf(key) {
   const versions = [];
   let revision;
@@ -696,8 +702,8 @@ async function versionsOf(key) {
     try {
       answer = await call('kv/range', { key: toBase64(toBytes(key)), ...(revision ? { revision: String(revision) } : {}) });
     } catch (error) {
-      if (versions.length) break;
-      throw error;
+      if (!versions.length) throw error;
+      return { versions, failure: /compacted/.test(error.message) ? null : error.message };
     }
     const kv = answer.kvs?.[0];
     if (!kv) break;
@@ -705,7 +711,7 @@ async function versionsOf(key) {
     if (Number(kv.version) <= 1) break;
     revision = BigInt(kv.mod_revision) - 1n;
   }
-  return versions;
+  return { versions, failure: null };
 }
 
 function keys() {
@@ -716,6 +722,8 @@ function keys() {
     const form = el('form', { class: 'row', onsubmit: async event => {
       event.preventDefault();
       const values = new FormData(form);
+      // etcd 3.4 refuses a login that carries an expired token.
+      token = null;
       try { token = (await call('auth/authenticate', { name: values.get('name'), password: values.get('password') })).token; open(view.prefix); } catch (error) { fail(list, error); }
     } }, el('label', {}, 'user', el('input', { name: 'name', autocomplete: 'username' })), el('label', {}, 'password', el('input', { name: 'password', type: 'password', autocomplete: 'current-password' })), el('button', {}, 'Sign in'));
     return form;
@@ -728,7 +736,7 @@ function keys() {
     input.value = prefix;
     list.replaceChildren(el('p', { class: 'soft' }, 'reading'));
     try {
-      const { rows, total, next } = await listing(prefix, from);
+      const { rows, total, next } = await listing(prefix, from, () => own === listings);
       if (own !== listings) return;
       const up = prefix.replace(/[^/]*\/?$/, '');
       list.replaceChildren(
@@ -740,10 +748,11 @@ function keys() {
   };
   const show = async key => {
     const own = ++reads;
+    detail.replaceChildren(el('p', { class: 'soft' }, 'reading'));
     try {
-      const versions = await versionsOf(key);
+      const { versions, failure } = await versionsOf(key);
       if (own !== reads) return;
-      Object.assign(view, { key, versions, against: null });
+      Object.assign(view, { key, versions, failure, against: null });
       draw();
       // The value may be above the screen or, on a phone, below a long list.
       detail.scrollIntoView({ block: 'nearest' });
@@ -762,6 +771,7 @@ function keys() {
       el('div', { class: 'row', role: 'group', 'aria-label': 'versions' },
         view.versions.map((version, index) => el('button', { 'aria-pressed': String(index === at), onclick: () => draw(index) }, `v${version.version}`)),
         older ? el('button', { onclick: () => { view.against = view.against === at ? null : at; draw(at); } }, view.against === at ? 'show value' : `changes since v${older.version}`) : ''),
+      view.failure ? el('p', { class: 'warn' }, `Older versions could not be read: ${view.failure}`) : '',
       el('pre', { tabindex: 0 }, lines.map(([kind, line]) => (kind ? el('span', { class: kind }, `${kind === 'add' ? '+' : '-'} ${line}`) : `${line}\n`))));
   };
   const input = el('input', { id: 'filter', type: 'search', size: 30, value: view.prefix, autocomplete: 'off', 'aria-label': 'prefix' });

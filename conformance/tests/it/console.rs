@@ -115,7 +115,10 @@ async fn browse_keys() -> anyhow::Result<()> {
         ("\u{feff}/json", String::new()),
     ];
     let values = values.into_iter().map(|(key, value)| (key.to_owned(), value));
-    for (key, value) in values.chain((0..205).map(|n| (format!("/many/{n:03}"), String::new()))) {
+    // Folders of growing size, each after a key with the folder's name.
+    let nested = (1..=8).flat_map(|size| (0..=size * size).map(move |n| format!("/tree/{size}/{}", "k".repeat(n))));
+    let empty = (0..205).map(|n| format!("/many/{n:03}")).chain(nested).map(|key| (key, String::new()));
+    for (key, value) in values.chain(empty) {
         kv.put(PutRequest { key: key.into(), value: value.into(), ..Default::default() }).await?;
     }
     let mut page = Page::open(chromium, (1280, 800), false, &format!("http://{}/console/#keys", target.client)).await?;
@@ -131,6 +134,11 @@ async fn browse_keys() -> anyhow::Result<()> {
     shows(&mut page, "205 keys under /many/").await?;
     page.eval(&press("Next page")).await?;
     shows(&mut page, "5 more keys under /many/").await?;
+    page.eval("location.hash = 'keys:/tree/'").await?;
+    shows(&mut page, "212 keys under /tree/").await?;
+    let counts = "Array.from(document.querySelectorAll('#listing td:last-child'), cell => cell.textContent).join()";
+    let counts = page.eval(counts).await?;
+    ensure!(counts == ",1,,4,,9,,16,,25,,36,,49,,64", "{counts}");
     ensure!(page.complaints.is_empty(), "{:#?}", page.complaints);
     Ok(())
 }
