@@ -1,6 +1,7 @@
 //! The roles as async functions. Each takes a validated configuration and returns when the role has ended.
 
 mod announce;
+mod bundled_member;
 mod discover;
 mod forward;
 mod free_memory;
@@ -21,8 +22,7 @@ use forebay_edge::{
     tls::{Acceptor, ClientOptions},
 };
 use forebay_gateway::{
-    AdminToken, Admission, AdmissionConfig, Config, Gateway, GatewayProbes, LocalUsers, Metrics, PolicyFile,
-    PoolConfig, Upstream,
+    AdminToken, Admission, AdmissionConfig, Config, Gateway, GatewayProbes, Metrics, PolicyFile, PoolConfig, Upstream,
     upstream::{Address, Pool},
 };
 use forebay_policies::Policy;
@@ -30,7 +30,10 @@ use forebay_server::{Member, MemberProbes};
 use prometheus::Registry;
 
 pub use self::forward::forward;
-use self::ports::{BoundPorts, PortHandlers, Ports};
+use self::{
+    bundled_member::BundledMember,
+    ports::{BoundPorts, PortHandlers, Ports},
+};
 use crate::{
     doctor::{backups, certificate_files::CertificateFiles, identify, live::LiveDoctor},
     flags::{
@@ -64,14 +67,13 @@ pub enum RoleExit {
 pub async fn up(config: ServerConfig) -> anyhow::Result<RoleExit> {
     let mut file = config.policy.clone().map(|path| PolicyFile::new(path, false));
     let StartedMember { member, registry, bound, tls, limits } = start_member(&config).await?;
-    let issuer = member.clone();
     let gateway_config = Config {
         max_message_bytes: member.config().max_message_bytes(),
         advertise_client_urls: Vec::new(),
         admission: AdmissionConfig {
             policy: policy(file.as_mut())?,
             lists_in_pages: false,
-            local_users: Some(LocalUsers(Arc::new(move |metadata| issuer.user_of_token(metadata)))),
+            local_member: Some(Arc::new(BundledMember(member.clone()))),
             has_certificate_users: member.config().client_cert_auth,
             admin_token: config.admin_token_file.as_deref().map(admin_token).transpose()?,
             ..AdmissionConfig::default()
@@ -187,7 +189,7 @@ pub async fn gateway(config: GatewayConfig) -> anyhow::Result<RoleExit> {
             memory_bytes: config.memory_limit,
             lists_in_pages: true,
             has_certificate_users: false,
-            local_users: None,
+            local_member: None,
             slow_request: config.slow_request,
             admin_token: config.admin_token_file.as_deref().map(admin_token).transpose()?,
         },
@@ -341,8 +343,13 @@ fn serve(
     }
     limits.full_ports.register(registry)?;
     let max_message_bytes = options.max_message_bytes;
-    let http = HttpHandler::new(grpc.clone(), probes, options, registry)?;
-    let doctor = LiveDoctor::new(&url, http.clone(), upstream_tls, certificates);
+    let http = HttpHandler::new(grpc.clone(), probes.clone(), options.clone(), registry)?;
+    // The doctor of this process asks in JSON, even if clients may not.
+    let own_http = match options.json {
+        true => http.clone(),
+        false => HttpHandler::new(grpc.clone(), probes, HttpOptions { json: true, ..options }, &Registry::new())?,
+    };
+    let doctor = LiveDoctor::new(&url, own_http, upstream_tls, certificates);
     let handlers = PortHandlers { grpc, max_message_bytes, http, admission, doctor };
     Ok(Ports::serve(bound, tls.as_ref(), &handlers, limits, GRACE))
 }

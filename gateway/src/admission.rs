@@ -20,6 +20,7 @@ pub(crate) mod flowcontrol;
 mod housekeeping;
 pub(crate) mod identity;
 mod lists;
+mod local_member;
 mod lock_leases;
 mod logins;
 mod memory;
@@ -58,8 +59,8 @@ use self::{
 };
 pub use self::{
     config::AdmissionConfig,
+    local_member::LocalMember,
     policy_file::{PolicyError, PolicyFile},
-    token_users::LocalUsers,
 };
 use crate::{operator::admin_token::AdminToken, own_calls::gateway_client::GatewayClient, reporting::Reporter};
 
@@ -96,7 +97,7 @@ pub(crate) struct AdmissionState {
     pub(crate) gateway_client: OnceLock<Arc<GatewayClient>>,
     /// Reads the keys that a caller of the operator's API names. It has only the rights that the operator has given.
     operator_client: OnceLock<Arc<GatewayClient>>,
-    local_users: Option<LocalUsers>,
+    local_member: Option<Arc<dyn LocalMember>>,
     /// Notified when another policy becomes active.
     pub(crate) policy_changed: Notify,
     settlement_waiters: SettlementWaiters,
@@ -125,7 +126,7 @@ impl Admission {
             upstream_quotas: UpstreamQuotas::default(),
             gateway_client: OnceLock::new(),
             operator_client: OnceLock::new(),
-            local_users: config.local_users,
+            local_member: config.local_member,
             policy_changed: Notify::new(),
             settlement_waiters: SettlementWaiters::default(),
             admin_token: config.admin_token,

@@ -24,7 +24,7 @@ mod response;
 mod stack;
 pub mod upstream;
 
-pub use admission::{Admission, AdmissionConfig, LocalUsers, PolicyError, PolicyFile};
+pub use admission::{Admission, AdmissionConfig, LocalMember, PolicyError, PolicyFile};
 pub use config::{Config, EndpointSync, MAX_MESSAGE_BYTES};
 pub use gateway::Gateway;
 pub use gateway_id::GatewayId;

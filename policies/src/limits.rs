@@ -88,7 +88,7 @@ impl Charge {
             load: 0,
             is_worst_case: false,
             is_abandoned: false,
-            occupies: Limit::Concurrency,
+            occupies: Occupancy::Running,
         };
         is_free.then_some(Charge { verdict: ChargeDecision::Pass(Duration::ZERO, receipt), shadow: None })
     }
@@ -112,7 +112,17 @@ pub struct Receipt {
     load: u64,
     is_worst_case: bool,
     is_abandoned: bool,
-    occupies: Limit,
+    occupies: Occupancy,
+}
+
+/// What a request holds until it is settled.
+#[derive(Clone, Copy, Debug)]
+enum Occupancy {
+    Running,
+    /// A call that waits for a lock or an election. These are counted apart, or they would block the holder's calls.
+    Waiting,
+    Watch,
+    Stream,
 }
 
 impl Receipt {
@@ -142,6 +152,9 @@ const SHARED: u64 = 1;
 
 /// The retry delay if too many requests are running. The time at which one will end is unknown.
 const RETRY_OCCUPIED: Duration = Duration::from_secs(1);
+
+/// How many requests one that waits for a rate counts as. A share that is too small grows by this factor each round.
+const WAITING_DEMAND: u64 = 2;
 
 /// This gateway's part of a rule's rates in millionths, if several gateways share the limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -177,11 +190,10 @@ pub struct Accounts {
 struct Account {
     requests: Bucket,
     load: Bucket,
-    running: u32,
+    /// The number of unsettled requests, by [`Occupancy`].
+    occupied: [u32; 4],
     /// The number of running requests that were charged for the worst case.
     worst_cases: u32,
-    watches: u32,
-    streams: u32,
 }
 
 /// A request to be charged.
@@ -189,7 +201,7 @@ struct ChargeRequest<'a> {
     now: Instant,
     request: &'a Request<'a>,
     cost: &'a Cost,
-    occupies: Limit,
+    occupies: Occupancy,
     wait_max: Duration,
     /// True if a range above the limit of objects is served in pages.
     pages: bool,
@@ -219,9 +231,10 @@ impl Accounts {
         // Sweep first, also for requests that are refused because there are no free accounts.
         self.sweep(now);
         let occupies = match request.rpc.work() {
-            _ if request.creates_watch() => Limit::Watches,
-            Work::Stream => Limit::Streams,
-            _ => Limit::Concurrency,
+            _ if request.creates_watch() => Occupancy::Watch,
+            Work::Stream => Occupancy::Stream,
+            _ if request.rpc.waits_for_clients() => Occupancy::Waiting,
+            _ => Occupancy::Running,
         };
         let rule = policy.rule(class.rule);
         let demand = ChargeRequest { now, request, cost, occupies, wait_max, pages: false, share: Share::WHOLE };
@@ -229,8 +242,10 @@ impl Accounts {
         let verdict = self.required_wait(&demand, class.rule, rule, flow);
         // A request that waits for a settlement is charged again, and counts then.
         if !verdict.is_err_and(|refusal| refusal.awaits_settlement) {
+            // A client that waits for the rate sends no more than the share allows, however much it wants.
+            let weight = if verdict.is_ok_and(|wait| !wait.is_zero()) { WAITING_DEMAND } else { 1 };
             for rule in [class.rule].into_iter().chain(class.shadow) {
-                self.record_demand(policy.rule(rule), 1, cost.load);
+                self.record_demand(policy.rule(rule), weight, cost.load.saturating_mul(weight));
             }
         }
         let shadow = class.shadow.map(|rule| {
@@ -284,7 +299,7 @@ impl Accounts {
                 }
             }
             account.worst_cases = account.worst_cases.saturating_sub(receipt.is_worst_case.into());
-            let occupied = account.occupied(receipt.occupies);
+            let occupied = &mut account.occupied[receipt.occupies as usize];
             *occupied = occupied.saturating_sub(1);
         }
     }
@@ -390,7 +405,7 @@ impl Accounts {
                 account.load.take(demand.now, rate_limit, demand.cost.load);
             }
             account.worst_cases += u32::from(demand.cost.is_worst_case);
-            *account.occupied(demand.occupies) += 1;
+            account.occupied[demand.occupies as usize] += 1;
         }
         [own, total]
     }
@@ -460,8 +475,13 @@ impl ChargeRequest<'_> {
                 &fresh
             }
         };
-        if limits.bound(self.occupies).is_some_and(|bound| account.occupies(self.occupies) >= bound) {
-            return Err((self.occupies, Some(RETRY_OCCUPIED)));
+        let (limit, bound) = match self.occupies {
+            Occupancy::Running | Occupancy::Waiting => (Limit::Concurrency, limits.concurrency),
+            Occupancy::Watch => (Limit::Watches, limits.watches),
+            Occupancy::Stream => (Limit::Streams, limits.streams),
+        };
+        if bound.is_some_and(|bound| account.occupied[self.occupies as usize] >= bound) {
+            return Err((limit, Some(RETRY_OCCUPIED)));
         }
         let wait = |bucket: &Bucket, rate_limit: Option<RateLimit>, cost| {
             rate_limit.map_or(Duration::ZERO, |rate_limit| bucket.wait(self.now, rate_limit, cost))
@@ -474,35 +494,11 @@ impl ChargeRequest<'_> {
 
 impl Account {
     fn new(now: Instant) -> Account {
-        Account {
-            requests: Bucket::new(now),
-            load: Bucket::new(now),
-            running: 0,
-            worst_cases: 0,
-            watches: 0,
-            streams: 0,
-        }
-    }
-
-    fn occupies(&self, limit: Limit) -> u32 {
-        match limit {
-            Limit::Watches => self.watches,
-            Limit::Streams => self.streams,
-            _ => self.running,
-        }
-    }
-
-    fn occupied(&mut self, limit: Limit) -> &mut u32 {
-        match limit {
-            Limit::Watches => &mut self.watches,
-            Limit::Streams => &mut self.streams,
-            _ => &mut self.running,
-        }
+        Account { requests: Bucket::new(now), load: Bucket::new(now), occupied: [0; 4], worst_cases: 0 }
     }
 
     fn is_idle(&self, now: Instant) -> bool {
-        let free = self.running == 0 && self.watches == 0 && self.streams == 0;
-        free && self.requests.is_full(now) && self.load.is_full(now)
+        self.occupied == [0; 4] && self.requests.is_full(now) && self.load.is_full(now)
     }
 }
 
@@ -513,14 +509,6 @@ impl Limits {
 
     fn load_limit(&self, share: Share) -> Option<RateLimit> {
         rate_limit(self.load, self.load_burst, share)
-    }
-
-    fn bound(&self, limit: Limit) -> Option<u32> {
-        match limit {
-            Limit::Watches => self.watches,
-            Limit::Streams => self.streams,
-            _ => self.concurrency,
-        }
     }
 }
 

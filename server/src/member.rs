@@ -199,6 +199,17 @@ impl Member {
         &self.0.reader
     }
 
+    /// Counts the keys in these ranges, unless auth is enabled.
+    pub fn count_public_keys(&self, ranges: &[KeyRange]) -> Option<u64> {
+        if self.auth().is_enabled() {
+            return None;
+        }
+        let counted = self.0.reader.evaluate(|snapshot| {
+            Ok(ranges.iter().map(|range| snapshot.count(range, snapshot.revision()) as u64).sum())
+        });
+        counted.ok()
+    }
+
     /// The number of keys.
     pub(crate) fn key_count(&self) -> i64 {
         let view = self.0.reader.view();

@@ -80,6 +80,19 @@ pub(super) struct Endpoint {
 }
 
 impl Endpoint {
+    /// Says why the doctor cannot use the JSON API, if that is so by configuration. No password helps then.
+    pub(super) fn why_without_json(&self) -> Option<&'static str> {
+        match self.refused.as_deref()? {
+            refusal if refusal.ends_with("404 page not found") => {
+                Some("it has no JSON API, as with --enable-grpc-gateway=false")
+            }
+            refusal if refusal.contains("CommonName of client") => {
+                Some("with auth, the JSON API needs --user and a client certificate without a common name")
+            }
+            _ => None,
+        }
+    }
+
     /// The members behind a gateway, each with the information whether the gateway is connected to it. Empty for a
     /// member.
     pub(super) fn upstream(&self) -> Vec<(String, bool)> {

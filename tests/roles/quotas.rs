@@ -145,3 +145,28 @@ fn a_gateway_that_loses_its_permission_leaves_its_quota_to_the_cluster() {
     let refusal = ctl(dir, &gateway, "--user=alice:secret put /a/2 larger").unwrap_err();
     assert!(refusal.contains("an object of 10 bytes"), "the gateway checks what it still can: {refusal}");
 }
+
+#[test]
+fn up_limits_objects_by_the_present_number_of_keys_unless_auth_is_enabled() {
+    let scratch = tempfile::tempdir().unwrap();
+    let dir = scratch.path();
+    let policy = "apiVersion: forebay.dev/v1beta1\nkind: TrafficPolicy\nspec:\n  mode: Enforce\n  flowRules:\n    \
+                  - {name: few, matchingPrecedence: 1, match: {rpcs: [Range, RangeStream]}, limits: {objects: 2}}\n";
+    std::fs::write(dir.join("policy.yaml"), policy).unwrap();
+    let mut args = single_member_flags(&dir.join("data"));
+    args.extend(["--policy=policy.yaml", "--bcrypt-cost=4"].map(str::to_owned));
+    let up = Role::start_plain(dir, "up", &args);
+    for key in ["/b/1", "/b/2", "/b/3", "/c/1", "/c/2", "/c/3"] {
+        ctl(dir, &up, &format!("put {key} v")).unwrap();
+    }
+    ctl(dir, &up, "get /b/3 /b0 --limit=1").unwrap();
+    for range in ["/b/ --prefix", "/b/1 /b0"] {
+        assert!(ctl(dir, &up, &format!("get {range}")).unwrap_err().contains("may return 3 objects"), "{range}");
+    }
+    ctl(dir, &up, "del /b/1").unwrap();
+    assert_eq!(ctl(dir, &up, "get /b/ --prefix --keys-only").unwrap().split_whitespace().count(), 2);
+
+    enable_auth(dir, &up);
+    let refusal = ctl(dir, &up, "--user=alice:secret get /c/ --prefix").unwrap_err();
+    assert!(refusal.contains("may return") && !refusal.contains("may return 3 objects"), "{refusal}");
+}

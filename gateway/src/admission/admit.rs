@@ -62,7 +62,7 @@ impl From<CallFailure> for AdmissionError {
 
 impl<S> AdmitLayer<S> {
     pub(crate) fn new(inner: S, admission: Admission, upstream: Upstream, message_bytes_max: usize) -> AdmitLayer<S> {
-        let token_users = TokenUsers::new(upstream, admission.0.local_users.clone());
+        let token_users = TokenUsers::new(upstream, admission.0.local_member.clone());
         AdmitLayer { inner: Arc::new(inner), admission, token_users, message_bytes_max }
     }
 }

@@ -1,10 +1,10 @@
 //! The configuration of admission.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use forebay_policies::Policy;
 
-use super::LocalUsers;
+use super::LocalMember;
 use crate::operator::admin_token::AdminToken;
 
 /// The configuration of admission.
@@ -26,8 +26,8 @@ pub struct AdmissionConfig {
     /// True if the upstream sees the certificates of clients and takes their common names as users. Only a member in
     /// the same process does.
     pub has_certificate_users: bool,
-    /// Tells the users of simple tokens that were not issued through this gateway.
-    pub local_users: Option<LocalUsers>,
+    /// The upstream, if it is a member in the same process.
+    pub local_member: Option<Arc<dyn LocalMember>>,
 }
 
 impl Default for AdmissionConfig {
@@ -39,7 +39,7 @@ impl Default for AdmissionConfig {
             slow_request: Duration::from_secs(1),
             admin_token: None,
             has_certificate_users: false,
-            local_users: None,
+            local_member: None,
         }
     }
 }

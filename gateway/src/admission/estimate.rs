@@ -1,15 +1,13 @@
 //! Estimates how many objects a request covers, and how large they are.
 
 use forebay_policies::{ActualCost, ExpectedObjects, Request, ScannedObjects};
+use forebay_proto::KeyRange;
 
 use super::AdmissionState;
-use crate::{
-    mirror::FilledMirror,
-    request::{admitted::AdmittedRequest, summary::RequestSummary},
-};
+use crate::request::{admitted::AdmittedRequest, summary::RequestSummary};
 
 impl AdmissionState {
-    /// Takes the number of objects from the mirror if it can, and all else from earlier responses. Returns `None` if
+    /// Counts the objects if it can, and takes all else from earlier responses. Returns `None` if
     /// the number is unknown.
     pub(crate) fn expected(&self, request: &Request<'_>, summary: Option<&RequestSummary>) -> Option<ExpectedObjects> {
         let learned = self.sizes.lock().expected(request);
@@ -17,16 +15,16 @@ impl AdmissionState {
         if is_past || request.has_only_single_keys() {
             return learned;
         }
-        self.mirrored_count(request).map(|objects| ExpectedObjects::counted(objects, learned)).or(learned)
+        self.current_count(request.keys).map(|objects| ExpectedObjects::counted(objects, learned)).or(learned)
     }
 
-    /// Estimates what a txn reads in its ranges. Only counts from the mirror are used. Those from earlier responses may
+    /// Estimates what a txn reads in its ranges. Only current counts are used. Those from earlier responses may
     /// be outdated, and the response to a txn would not correct them.
     pub(crate) fn scanned_by_txn(&self, request: &Request<'_>, summary: &RequestSummary) -> ScannedObjects {
         let mut scanned = ScannedObjects::default();
         for &(index, objects_max) in &summary.txn_ranges {
             let range = Request { keys: &summary.keys[index..=index], ..request.clone() };
-            if let Some(objects) = self.mirrored_count(&range) {
+            if let Some(objects) = self.current_count(range.keys) {
                 scanned.add_range(objects.min(objects_max), self.sizes.lock().expected(&range), ActualCost::default());
             }
         }
@@ -44,20 +42,24 @@ impl AdmissionState {
         learned.map_or(0, |learned| learned.objects.saturating_mul(learned.object_bytes))
     }
 
-    /// The mirror, if its counts may decide about requests. With auth, a refusal would tell a client how many keys
-    /// there are in a range that it may not read.
-    pub(crate) fn mirror_for_estimates(&self) -> Option<FilledMirror> {
-        self.gateway_client.get().filter(|own| !own.has_user())?;
-        self.byte_counts.mirror()
+    /// Returns true if predictions use current counts.
+    pub(crate) fn knows_counts(&self) -> bool {
+        self.current_count(&[]).is_some()
     }
 
-    fn mirrored_count(&self, request: &Request<'_>) -> Option<u64> {
-        let mirror = self.mirror_for_estimates()?;
-        if !request.keys.iter().all(|range| mirror.reader().ranges().covers(range)) {
+    /// Counts the keys in these ranges, at the member in this process or in the mirror.
+    fn current_count(&self, ranges: &[KeyRange]) -> Option<u64> {
+        if let Some(member) = &self.local_member {
+            return member.count_keys(ranges);
+        }
+        // With auth, a refusal would tell a client how many keys there are in a range that it may not read.
+        self.gateway_client.get().filter(|own| !own.has_user())?;
+        let mirror = self.byte_counts.mirror()?;
+        if !ranges.iter().all(|range| mirror.reader().ranges().covers(range)) {
             return None;
         }
         let counted = mirror.reader().view().evaluate(|snapshot| {
-            Ok(request.keys.iter().map(|range| snapshot.count(range, snapshot.revision()) as u64).sum())
+            Ok(ranges.iter().map(|range| snapshot.count(range, snapshot.revision()) as u64).sum())
         });
         counted.ok()
     }

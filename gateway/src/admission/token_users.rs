@@ -4,7 +4,7 @@
 //! the name only after the upstream has checked the signature. A simple token names no user, and only a member in
 //! this process can tell it.
 
-use std::{fmt, num::NonZeroU32, sync::Arc, time::Duration};
+use std::{num::NonZeroU32, sync::Arc, time::Duration};
 
 use forebay_proto::{
     Error,
@@ -17,7 +17,7 @@ use moka::{policy::EvictionPolicy, sync::Cache};
 use tokio::{sync::OnceCell, time};
 use tonic::Status;
 
-use super::identity::TokenId;
+use super::{LocalMember, identity::TokenId};
 use crate::{
     own_calls::{
         caller::UpstreamCaller,
@@ -32,20 +32,8 @@ const CHECKS: Quota = Quota::per_second(NonZeroU32::new(200).unwrap()).allow_bur
 const RESULT_AGE_MAX: Duration = Duration::from_secs(10);
 const RESULTS_MAX: u64 = 10_000;
 
-/// Asks a member in this process for the user of the token in some metadata.
-#[derive(Clone)]
-pub struct LocalUsers(pub Arc<UserLookup>);
-
-type UserLookup = dyn Fn(&HeaderMap) -> Option<String> + Send + Sync;
-
-impl fmt::Debug for LocalUsers {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("LocalUsers")
-    }
-}
-
 pub(super) struct TokenUsers {
-    local: Option<LocalUsers>,
+    local: Option<Arc<dyn LocalMember>>,
     caller: UpstreamCaller,
     /// The result for each token: true if it is genuine. Calls that arrive together share one check.
     results: Cache<TokenId, Arc<OnceCell<bool>>>,
@@ -53,7 +41,7 @@ pub(super) struct TokenUsers {
 }
 
 impl TokenUsers {
-    pub(super) fn new(upstream: Upstream, local: Option<LocalUsers>) -> TokenUsers {
+    pub(super) fn new(upstream: Upstream, local: Option<Arc<dyn LocalMember>>) -> TokenUsers {
         let results = Cache::builder().max_capacity(RESULTS_MAX).eviction_policy(EvictionPolicy::lru());
         TokenUsers {
             local,
@@ -90,10 +78,10 @@ impl TokenUsers {
     }
 
     fn local_user(&self, token: &CallerIdentity) -> Option<String> {
-        let LocalUsers(lookup) = self.local.as_ref()?;
+        let member = self.local.as_ref()?;
         let mut metadata = HeaderMap::new();
         token.sign(&mut metadata);
-        lookup(&metadata)
+        member.user_of_token(&metadata)
     }
 
     async fn is_genuine(&self, token: &CallerIdentity, timeout: Duration) -> Result<bool, Status> {

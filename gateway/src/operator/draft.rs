@@ -132,6 +132,8 @@ fn limit_lines(traffic: &Traffic, present: &Rule) -> String {
     let has_load = rpc != Rpc::Watch || traffic.prefix.is_empty();
     let applicable = |limits: &Limits| Limits {
         watches: limits.watches.filter(|_| rpc == Rpc::Watch),
+        concurrency: limits.concurrency.filter(|_| rpc.work() != Work::Stream),
+        objects: limits.objects.filter(|_| rpc.lists()),
         txn_objects: limits.txn_objects.filter(|_| rpc == Rpc::Txn),
         load: limits.load.filter(|_| has_load),
         load_burst: limits.load_burst.filter(|_| has_load),
@@ -142,7 +144,7 @@ fn limit_lines(traffic: &Traffic, present: &Rule) -> String {
     let rates = [Some(half), present.limits.requests, present.total.requests].into_iter().flatten();
     let requests = rates.min_by_key(|rate| rate.amount_per_hour());
     let total = applicable(&present.total);
-    let on_limit = if present.on_limit == OnLimit::Paginate { "Paginate" } else { "Queue" };
+    let on_limit = if present.on_limit == OnLimit::Paginate && rpc.lists() { "Paginate" } else { "Queue" };
     let lines = [
         Some(format!("limits: {}", yaml(&Limits { requests, burst: None, ..applicable(&present.limits) }))),
         (!total.is_empty()).then(|| format!("total: {}", yaml(&total))),
@@ -180,7 +182,7 @@ fn protecting_rule<'a>(traffic: &Traffic, policy: &'a Policy) -> Result<Option<&
     let longer = named.map(String::as_bytes).filter(|named| named.starts_with(&traffic.prefix));
     for start in std::iter::once(&traffic.prefix[..]).chain(longer) {
         for keys in [[KeyRange::Key(start.to_vec().into())], [prefix::range(start)]] {
-            let keys = if traffic.rpc.names_keys() { &keys[..] } else { &[] };
+            let keys = if traffic.rpc.names_keys() || !traffic.prefix.is_empty() { &keys[..] } else { &[] };
             let request = Request { keys, ..Request::new(&client, traffic.rpc) };
             let cost = Cost::predict(&request, None);
             for rule in policy.rules.iter().filter(|rule| rule.matches.holds(&request, &cost)) {

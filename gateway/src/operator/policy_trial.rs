@@ -82,7 +82,7 @@ impl Admission {
         }
         let prepared = task::spawn_blocking(move || {
             let mut recording = admission.0.reporter.recorder.recording(began);
-            recording.knows_counts = admission.0.mirror_for_estimates().is_some();
+            recording.knows_counts = admission.0.knows_counts();
             let stored = ranges(&quotas);
             let mut quotas = ReplayedQuotas::new(&quotas, &recording);
             let mut unmirrored = Vec::new();

@@ -44,7 +44,10 @@ impl EndpointRank {
             EndpointRank::Leaderless => "it has no leader",
             EndpointRank::Doubtful => "it is not healthy, does not answer in time, or is a learner",
             EndpointRank::Ourselves => "it leads back to this gateway and is not used",
-            EndpointRank::Foreign => "it belongs to a different cluster than the other endpoints and is not used",
+            EndpointRank::Foreign => {
+                "it belongs to a different cluster than the other endpoints and is not used; if the cluster was \
+                 restored with fewer members, restart the gateway"
+            }
         }
     }
 }

@@ -388,8 +388,10 @@ fn subjects_and_limits_that_never_apply_cause_warnings() {
     - name: a
       matchingPrecedence: 1
       match: {subjects: [listener=public, user=a-*], rpcs: [Put]}
-      limits: {watches: 1, streams: 1, txnObjects: 1}
+      limits: {watches: 1, streams: 1, txnObjects: 1, objects: 1}
     - {name: b, matchingPrecedence: 2, match: {touching: [/a/]}, total: {watches: 1, streams: 1}}
+    - {name: w, matchingPrecedence: 3, match: {rpcs: [Watch]}, scope: Cluster, limits: {concurrency: 1}}
+    - {name: l, matchingPrecedence: 4, match: {rpcs: [Lock], touching: [/locks/]}, limits: {concurrency: 1}}
   namespaces:
     - {name: c, subjects: [metadata=alice], prefix: /c/}",
     );
@@ -399,8 +401,11 @@ fn subjects_and_limits_that_never_apply_cause_warnings() {
         "spec.flowRules[0].match.subjects[0]: listener=public matches no client",
         "spec.flowRules[0].limits.watches: this limit has no effect",
         "spec.flowRules[0].limits.txnObjects: this limit has no effect",
+        "spec.flowRules[0].limits.objects: this limit has no effect",
         "spec.flowRules[0].limits.streams: this limit has no effect: none of",
         "spec.flowRules[1].total.streams: this limit has no effect: a stream has no keys",
+        "spec.flowRules[2].limits.concurrency: this limit has no effect",
+        "spec.flowRules[2].scope: Cluster has no effect",
         "spec.namespaces[0].subjects[0]: metadata=alice matches no client",
     ];
     assert_eq!(found.len(), wanted.len(), "{found:#?}");

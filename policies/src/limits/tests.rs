@@ -212,6 +212,29 @@ fn concurrency_is_held_until_the_receipt_is_settled() {
 }
 
 #[test]
+fn calls_that_wait_for_a_lock_do_not_block_its_holder() {
+    let (now, mut limiter, client) = (start(), Limiter::new("limits: {concurrency: 1}"), user("a"));
+    let passes = [Rpc::Lock, Rpc::Campaign, Rpc::Put, Rpc::Put].map(|rpc| {
+        matches!(limiter.ask(now, &Request::new(&client, rpc), 1, PATIENT).verdict, ChargeDecision::Pass(..))
+    });
+    assert_eq!(passes, [true, false, true, false]);
+}
+
+#[test]
+fn a_gateway_whose_clients_wait_asks_for_more_than_its_share() {
+    let (mut now, mut limiter) = (start(), Limiter::new("scope: Cluster, total: {requests: 100/s}"));
+    let rule = limiter.policy.rules.iter().find(|rule| rule.name == "all").expect("it is there");
+    let key = rule.key;
+    limiter.accounts.set_share(now, rule, Share(50_000));
+    let end = now + Duration::from_secs(30);
+    while now < end {
+        now += limiter.get(now, "a", PATIENT).expect("it waits");
+    }
+    let demand = limiter.accounts.take_demand()[&key].requests;
+    assert!((300..320).contains(&demand), "{demand} for a share of 150");
+}
+
+#[test]
 fn oversized_requests_are_refused_permanently_and_lists_may_be_paged() {
     let limits = "limits: {requestBytes: 100, ops: 3, objects: 10}";
     let (now, client, keys) = (start(), user("a"), key("/a/b"));

@@ -105,7 +105,8 @@ fn voters_by_answer(facts: &Facts) -> (BTreeSet<&Member>, BTreeSet<&Member>) {
 
 pub(super) fn members(facts: &Facts) -> Vec<Finding> {
     let mut findings = Vec::new();
-    if let Some(refused) = facts.endpoints.iter().find(|endpoint| endpoint.refused.is_some()) {
+    let is_refused = |endpoint: &&Endpoint| endpoint.refused.is_some() && endpoint.why_without_json().is_none();
+    if let Some(refused) = facts.endpoints.iter().find(is_refused) {
         let why = refused.refused.as_deref().unwrap_or_default();
         let next = if ["user", "token", "permission"].iter().any(|word| why.contains(word)) {
             facts.access.doctor_as_root(&all(facts))
@@ -113,10 +114,17 @@ pub(super) fn members(facts: &Facts) -> Vec<Finding> {
             facts.access.ctl(&refused.url, "endpoint status -w table")
         };
         findings.push(warn("api", format!("{}: {why}", refused.url), next));
+    } else if let Some((url, why)) = without_json(facts) {
+        findings.push(skip("api", format!("{url}: {why}"), facts.access.ctl(url, "endpoint status -w table")));
     }
     findings.extend(leader(facts));
     findings.extend(quorum(facts));
     findings
+}
+
+/// Returns the URL of an endpoint whose JSON API the doctor cannot use, and the reason.
+fn without_json(facts: &Facts) -> Option<(&str, &'static str)> {
+    facts.endpoints.iter().find_map(|endpoint| Some((endpoint.url.as_str(), endpoint.why_without_json()?)))
 }
 
 /// Checks that all endpoints follow one leader.
@@ -159,7 +167,8 @@ fn quorum(facts: &Facts) -> Option<Finding> {
             let id = *endpoint.unreached_peers().first()?;
             Some(format!("{} does not reach member {id:x}, which is down or was removed", endpoint.url))
         };
-        let (next, status_table) = (facts.access.doctor_as_root(&all(facts)), ctl(facts, "endpoint status -w table"));
+        let next = if without_json(facts).is_some() { next } else { facts.access.doctor_as_root(&all(facts)) };
+        let status_table = ctl(facts, "endpoint status -w table");
         return Some(match facts.endpoints.iter().find_map(unreached) {
             Some(evidence) => warn("members", evidence, next),
             None if statuses(facts).next().is_some() && statuses(facts).all(|(_, status)| status.is_learner) => {

@@ -198,10 +198,14 @@ pub(super) fn latency(facts: &Facts) -> Option<Finding> {
         format_duration(half),
         format_duration(most)
     );
+    let rules = endpoint.policy.iter().filter_map(|policy| policy["rules"].as_array());
+    let may_be_limited = rules.flatten().any(|rule| rule["builtIn"] == false);
+    let slow =
+        if may_be_limited { format!("{evidence}; a rule of its policy may delay them") } else { evidence.clone() };
     let next = facts.access.metrics(&endpoint.url, "^(etcd_disk|etcd_network_peer|forebay_gateway).*_(sum|count)");
     Some(match half {
-        half if half > Duration::from_secs(1) => fail("latency", evidence, next),
-        half if half > Duration::from_millis(100) => warn("latency", evidence, next),
+        half if half > Duration::from_secs(1) => fail("latency", slow, next),
+        half if half > Duration::from_millis(100) => warn("latency", slow, next),
         _ => pass("latency", evidence),
     })
 }

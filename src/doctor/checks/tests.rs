@@ -157,6 +157,23 @@ fn a_member_that_is_down_unhealthy_or_alone_is_found() {
     assert!(found("api", locked_out).next.expect("a command").contains("--user"));
 }
 
+#[test]
+fn no_password_is_suggested_for_an_endpoint_without_a_usable_json_api() {
+    for refusal in
+        ["404 404 page not found", "400 CommonName of client sending a request against gateway will be ignored"]
+    {
+        let refused = |facts: &mut Facts| {
+            for endpoint in &mut facts.endpoints {
+                (endpoint.refused, endpoint.members) = (Some(format!("/v3/maintenance/status: {refusal}")), Vec::new());
+            }
+        };
+        for finding in ["api", "members"].map(|check| found(check, refused)) {
+            assert_eq!(finding.verdict, CheckStatus::Skip, "{refusal}");
+            assert!(!finding.next.expect("a command").contains("--user"), "{refusal}");
+        }
+    }
+}
+
 /// The metrics page of a gateway in front of three members.
 fn gateway_page(connections: [u8; 3], more: &str) -> MetricsPage {
     let lines = (1..=3).zip(connections).map(|(id, connections)| {

@@ -32,6 +32,8 @@ use crate::{
 
 /// The time limit for a read as the gateway's own user. The write's own limit is usually shorter.
 const OWN_READ_MAX: Duration = Duration::from_secs(2);
+/// The codes of failures that pass by themselves.
+const BUSY: [Code; 4] = [Code::Unavailable, Code::DeadlineExceeded, Code::ResourceExhausted, Code::Cancelled];
 
 /// The reasons why a read has no result.
 pub(super) enum ReadFailure {
@@ -88,6 +90,10 @@ impl<S: Handler> QuotaCaller<'_, S> {
             (Err(ReadFailure::Status(status)), Some(own)) if grpc::code(&status) == Some(Code::PermissionDenied) => {
                 self.count_existing(keys, guard::LATEST).await?;
                 own.unary(path, request, OWN_READ_MAX).await.map_err(|own_failure| {
+                    // Clients do not retry after a denial.
+                    if BUSY.contains(&own_failure.code()) {
+                        return ReadFailure::Status(grpc::trailers(&own_failure));
+                    }
                     if WARNINGS.check().is_ok() {
                         tracing::warn!(
                             error = own_failure.message(),
@@ -201,7 +207,6 @@ pub(super) async fn in_time<T>(
     until: Instant,
     read: impl Future<Output = Result<T, ReadFailure>>,
 ) -> Result<T, EarlyAnswer> {
-    const BUSY: [Code; 4] = [Code::Unavailable, Code::DeadlineExceeded, Code::ResourceExhausted, Code::Cancelled];
     match time::timeout_at(until, read).await {
         Ok(Ok(found)) => Ok(found),
         Ok(Err(ReadFailure::Call(failure))) => Err(Err(failure)),

@@ -4,7 +4,7 @@ use forebay_proto::{methods::Work, suggest};
 
 use super::{CheckPosition, Findings, name, overlap, subjects, unique};
 use crate::{
-    Limits, Match, Rpc,
+    Limits, Match, Rpc, Scope,
     file::{
         Mode, OnLimit, RuleSpec, Spec,
         document::{CATCH_ALL, EXEMPT},
@@ -29,6 +29,10 @@ pub(super) fn check(spec: &Spec, position: &CheckPosition, findings: &mut Findin
         }
         if let (Some(own), Some(total)) = (&rule.limits, &rule.total) {
             below(own, total, &position.key("limits"), findings);
+        }
+        let has_rate = [&rule.limits, &rule.total].into_iter().flatten().any(|set| set.requests.or(set.load).is_some());
+        if rule.scope == Scope::Cluster && !has_rate {
+            findings.warn(&position.key("scope"), "Cluster has no effect: gateways divide only requests and load");
         }
         let limits_something = [&rule.limits, &rule.total].into_iter().flatten().any(|limits| !limits.is_empty());
         if limits_something && !rule.matches.keys.is_empty() && rule.matches.touching.is_empty() {
@@ -119,7 +123,9 @@ fn matches(matches: &Match, position: &CheckPosition, findings: &mut Findings) {
                 findings.warn(&position, "the typographic quotes are part of the prefix").hint("use \" or '");
             }
         }
-        if !prefixes.is_empty() && !matches.rpcs.is_empty() && !matches.rpcs.iter().any(|rpc| rpc.names_keys()) {
+        // The name of a lock or an election counts as its key.
+        let has_keys = |rpc: &Rpc| rpc.names_keys() || matches!(rpc, Rpc::Lock | Rpc::Campaign);
+        if !prefixes.is_empty() && !matches.rpcs.is_empty() && !matches.rpcs.iter().any(has_keys) {
             findings.error(&position.key(key), "none of the rule's methods has keys, so the rule matches nothing");
         }
     }
@@ -166,6 +172,15 @@ fn without_effect(limits: &Limits, matches: &Match, position: &CheckPosition, fi
     }
     if limits.txn_objects.is_some() && excludes(|rpc| *rpc == Rpc::Txn) {
         findings.warn(&position.key("txnObjects"), "this limit has no effect: the rule does not match Txn");
+    }
+    if limits.objects.is_some() && excludes(|rpc| rpc.lists()) {
+        findings
+            .warn(&position.key("objects"), "this limit has no effect: the rule matches neither Range nor RangeStream");
+    }
+    if limits.concurrency.is_some() && excludes(|rpc| rpc.work() != Work::Stream) {
+        findings
+            .warn(&position.key("concurrency"), "this limit has no effect: all of the rule's methods open streams")
+            .hint("use `streams` or `watches`");
     }
     for rpc in matches.rpcs.iter().filter(|rpc| matches!(rpc, Rpc::Unlock | Rpc::Resign)) {
         findings.warn(position, format!("these limits do not apply to {rpc}, because other clients wait for it"));

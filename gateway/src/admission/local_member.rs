@@ -1,0 +1,16 @@
+//! What admission asks a member in the same process, without a call.
+
+use std::fmt::Debug;
+
+use forebay_proto::KeyRange;
+use http::HeaderMap;
+
+/// A member in the gateway's process.
+pub trait LocalMember: Debug + Send + Sync {
+    /// Returns the user of the token in this metadata, if the member knows the token by now.
+    fn user_of_token(&self, metadata: &HeaderMap) -> Option<String>;
+
+    /// Counts the keys in these ranges. Returns `None` while auth is enabled, because a refusal would tell a client how
+    /// many keys there are in a range that it may not read.
+    fn count_keys(&self, ranges: &[KeyRange]) -> Option<u64>;
+}
