@@ -212,8 +212,11 @@ struct BodyReader<S> {
     is_expecting: bool,
     /// True if the handler has begun to read the body.
     is_wanted: bool,
-    /// When the connection first saw that the request is complete.
-    completed_at: Option<Instant>,
+    /// True while the handler waits for more of the body. The socket wakes only one task, so the connection must not
+    /// read then.
+    is_awaited: bool,
+    /// When the connection saw the last part of the request so far.
+    received_at: Option<Instant>,
 }
 
 /// An event that the connection must handle while a response is being made.
@@ -228,7 +231,7 @@ enum ExchangeEvent {
 
 impl<S: AsyncRead + Unpin> OpenExchange<S> {
     fn new(input: Input<S>, is_expecting: bool) -> OpenExchange<S> {
-        let reading = BodyReader { input, is_expecting, is_wanted: false, completed_at: None };
+        let reading = BodyReader { input, is_expecting, is_wanted: false, is_awaited: false, received_at: None };
         OpenExchange { reading: Mutex::new(Some(reading)), connection: AtomicWaker::new() }
     }
 
@@ -243,17 +246,22 @@ impl<S: AsyncRead + Unpin> OpenExchange<S> {
     fn poll_event(&self, cx: &mut Context<'_>) -> Poll<io::Result<ExchangeEvent>> {
         self.connection.register(cx.waker());
         let mut reading = self.reading.lock();
-        let Some(BodyReader { input, is_expecting, is_wanted, completed_at }) = reading.as_mut() else {
+        let Some(BodyReader { input, is_expecting, is_wanted, is_awaited, received_at }) = reading.as_mut() else {
             return Poll::Pending;
         };
         if *is_wanted && std::mem::take(is_expecting) {
             return Poll::Ready(Ok(ExchangeEvent::Continue));
         }
-        if !input.is_over() {
+        if *is_awaited {
             return Poll::Pending;
         }
-        let completed_at = completed_at.get_or_insert_with(Instant::now);
-        input.poll_end(cx).map_ok(|()| match completed_at.elapsed() <= HALF_CLOSE_DELAY_MAX {
+        let buffered = input.buffer.len();
+        let ended = input.poll_end(cx);
+        if input.buffer.len() > buffered {
+            *received_at = None;
+        }
+        let received_at = received_at.get_or_insert_with(Instant::now);
+        ended.map_ok(|()| match received_at.elapsed() <= HALF_CLOSE_DELAY_MAX {
             true => ExchangeEvent::HalfClosed,
             false => ExchangeEvent::Closed,
         })
@@ -269,17 +277,17 @@ impl<S: AsyncRead + Unpin> http_body::Body for UnreadBody<S> {
 
     fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         let mut reading = self.0.reading.lock();
-        let Some(BodyReader { input, is_expecting, is_wanted, .. }) = reading.as_mut() else {
+        let Some(BodyReader { input, is_expecting, is_wanted, is_awaited, received_at }) = reading.as_mut() else {
             return Poll::Ready(Some(Err("the request was answered before its body was read".into())));
         };
         if *is_expecting && !std::mem::replace(is_wanted, true) {
             self.0.connection.wake();
         }
+        *is_awaited = true;
         let data = ready!(input.poll_data(cx));
-        if input.is_over() {
-            // The body is complete, so the connection must now watch if the client goes away.
-            self.0.connection.wake();
-        }
+        // The handler may not come back for long, so the connection must now watch if the client goes away.
+        (*is_awaited, *received_at) = (false, None);
+        self.0.connection.wake();
         Poll::Ready(data.transpose().map(|data| data.map(Frame::data).map_err(Into::into)))
     }
 
@@ -290,6 +298,14 @@ impl<S: AsyncRead + Unpin> http_body::Body for UnreadBody<S> {
     fn size_hint(&self) -> SizeHint {
         let left = self.0.reading.lock().as_ref().and_then(|reading| reading.input.left());
         left.map(SizeHint::with_exact).unwrap_or_default()
+    }
+}
+
+impl<S> Drop for UnreadBody<S> {
+    fn drop(&mut self) {
+        if self.0.reading.lock().as_mut().is_some_and(|reading| std::mem::take(&mut reading.is_awaited)) {
+            self.0.connection.wake();
+        }
     }
 }
 

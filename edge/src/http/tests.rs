@@ -51,6 +51,7 @@ impl Service for Echo {
             match path.as_str() {
                 "/etcdserverpb.KV/Range" => unary(request, range).await,
                 "/etcdserverpb.KV/Put" => unary(request, put).await,
+                _ if request.headers().contains_key("hangs") => std::future::pending().await,
                 "/etcdserverpb.Watch/Watch" => watch(request),
                 "/etcdserverpb.Maintenance/Snapshot" => grpc::respond(Body::grpc_stream(futures::stream::iter([Err(
                     Status::permission_denied("etcdserver: permission denied"),

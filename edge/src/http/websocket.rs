@@ -42,6 +42,11 @@ use crate::{Body, BoxError, Request, Response, http1::Upgrade, listener::Request
 /// agent, by metadata, and by the address that a proxy reports.
 const FORWARDED: [HeaderName; 5] = [ORIGIN, REFERER, HOST, USER_AGENT, FORWARDED_FOR];
 
+/// How many messages may wait for the call. While they wait, the socket is still read, so that a close is noticed.
+const QUEUED_MAX: usize = 32;
+/// A longer message waits until the queue is empty, which bounds the queue's memory.
+const QUEUED_BYTES_MAX: usize = 1 << 10;
+
 /// The size of an idle connection's buffers. Larger messages use more memory while they are handled.
 const BUFFER_BYTES: usize = 4 << 10;
 
@@ -91,7 +96,7 @@ pub(super) fn upgrade(shared: Arc<HttpState>, path: &str, request: &mut Request)
         response.headers_mut().insert(SEC_WEBSOCKET_PROTOCOL, HeaderValue::from_static("Bearer"));
     }
 
-    let (values, body) = mpsc::channel(1);
+    let (values, body) = mpsc::channel(QUEUED_MAX);
     let call = call(request, body);
     let path = path.to_owned();
     let memory = RequestMemory::of(request.extensions());
@@ -173,8 +178,10 @@ async fn receive(
             // A number has no end of its own, so white space must follow the value.
             let mut line = BytesMut::from(value);
             line.extend_from_slice(b"\n");
+            let room = open.reserve_many(if line.len() > QUEUED_BYTES_MAX { QUEUED_MAX } else { 1 }).await;
+            let sent = room.ok().and_then(|mut room| room.next()).map(|slot| slot.send(line.freeze()));
             // The call may still be sending its response after it has stopped reading values.
-            if open.send(line.freeze()).await.is_err() || one_value {
+            if sent.is_none() || one_value {
                 values = None;
             }
         }

@@ -229,11 +229,14 @@ impl<S: AsyncRead + Unpin> Input<S> {
         data
     }
 
-    /// Waits until the client closes its side. If the client sends another request first, this never resolves.
+    /// Waits until the client closes its side. If the client sends another request first, or much of a body that is not
+    /// read, this does not resolve.
     pub(super) fn poll_end(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         loop {
-            self.skip_empty_lines();
-            if !self.buffer.is_empty() {
+            if self.is_over() {
+                self.skip_empty_lines();
+            }
+            if self.buffer.len() > if self.is_over() { 0 } else { READ } {
                 return Poll::Pending;
             }
             if ready!(self.poll_read(cx))? == 0 {

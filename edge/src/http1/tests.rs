@@ -127,6 +127,21 @@ async fn a_call_is_cancelled_as_soon_as_its_client_gives_up() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_call_that_does_not_read_its_body_is_cancelled_too() {
+    for (path, rest) in [("/never", ""), ("/never", "0\r\n\r\n"), ("/endless", "")] {
+        let (mut client, serving, _leaving) = connect();
+        let request = format!("POST {path} HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n2\r\n{{}}\r\n");
+        for piece in [&request, rest] {
+            client.write_all(piece.as_bytes()).await.unwrap();
+            tokio::time::sleep(Duration::from_secs(60)).await;
+        }
+        assert!(!serving.is_finished());
+        drop(client);
+        timeout(Duration::from_millis(1), serving).await.expect(path).unwrap().unwrap_err();
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn bodies_are_read_in_whatever_pieces_they_come() {
     let text = "x".repeat(5000);
     let chunked =

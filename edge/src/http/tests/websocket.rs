@@ -76,6 +76,16 @@ async fn a_close_frame_of_the_client_is_answered() {
     assert!(matches!(socket.next().await, Some(Ok(Message::Close(_)))));
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_close_is_noticed_while_the_call_reads_no_values() {
+    let (mut socket, _) = open(&front().0, "/v3/watch", &[("grpc-metadata-hangs", "yes")]).await.unwrap();
+    for _ in 0..10 {
+        socket.send(Message::text(r#"{"create_request":{}}"#)).await.unwrap();
+    }
+    socket.close(None).await.unwrap();
+    assert!(matches!(timeout(Duration::from_secs(1), socket.next()).await, Ok(Some(Ok(Message::Close(_))))));
+}
+
 #[tokio::test]
 async fn a_unary_call_starts_when_its_value_has_arrived() {
     let (front, _) = front();
