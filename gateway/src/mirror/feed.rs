@@ -16,8 +16,8 @@
 //! - The history takes too long to load, or does not fit: the keys are listed at the current revision instead. The
 //!   mirror has served nothing yet.
 //! - The mirror lags for too long: it is listed again. Then watches continue where they were.
-//! - Auth is enabled and the gateway has no user, the upstream has namespaces, or the keys do not fit: there is no
-//!   mirror. Its streams end, and clients resume them at the upstream.
+//! - Auth is enabled and the gateway has no user, the upstream has namespaces or limits that refuse the mirror, or the
+//!   keys do not fit: there is no mirror. Its streams end, and clients resume them at the upstream.
 //! - The mirror's file fails: its streams end, and the keys are listed into a new file. If that fails too, the mirror
 //!   does without a file.
 //!
@@ -47,6 +47,7 @@ use tokio::time::{self, Instant};
 use self::{
     error::FeedError,
     file::{FileError, MirrorDir, MirrorFile, SavedMirror},
+    tail::LagLimits,
     watch_protocol::has_reliable_progress,
 };
 use super::{
@@ -65,6 +66,8 @@ const PAUSE: Duration = Duration::from_millis(100);
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 /// Pause after an error that only an operator can fix.
 const PAUSE_MISCONFIGURED: Duration = Duration::from_secs(5);
+/// Pause after a limit of the upstream has refused the mirror. Each attempt costs a list.
+const PAUSE_REFUSED: Duration = Duration::from_secs(60);
 /// Pause before keys that did not fit are listed again, because a list is expensive for the upstream.
 const PAUSE_TOO_LARGE: Duration = Duration::from_secs(300);
 /// How long the mirror may lag before it is listed again. It doubles each time in a row, up to `BEHIND_LONGEST`.
@@ -211,21 +214,18 @@ impl MirrorFeed {
                 // The gateway had access before. Since then, auth was enabled or permissions were changed. The next
                 // session logs in again.
                 FeedError::Unauthorised(status) if listed || self.gateway_user.is_passing(status) => {}
-                FeedError::Unauthorised(_) | FeedError::TooOld | FeedError::Namespaces => {
+                FeedError::Unauthorised(_) | FeedError::TooOld | FeedError::Namespaces | FeedError::Refused(_) => {
                     self.drop_mirror().await;
                     self.state.set_unavailable();
-                    time::sleep(PAUSE_MISCONFIGURED).await;
+                    let is_refused = matches!(end, FeedError::Refused(_));
+                    self.pause_without_mirror(if is_refused { PAUSE_REFUSED } else { PAUSE_MISCONFIGURED }).await;
                     continue;
                 }
                 FeedError::TooLarge => {
                     self.drop_mirror().await;
                     self.state.set_unavailable();
                     self.skips_history = true;
-                    // Only this task handles a rollback, after which the keys may also fit.
-                    let mut rollbacks = self.state.rollbacks();
-                    if time::timeout(PAUSE_TOO_LARGE, rollbacks.wait_for(Option::is_some)).await.is_ok() {
-                        self.state.forget();
-                    }
+                    self.pause_without_mirror(PAUSE_TOO_LARGE).await;
                     // The disk may have room again.
                     self.file_failures = self.file_failures.saturating_sub(1);
                     continue;
@@ -238,6 +238,14 @@ impl MirrorFeed {
             };
             pause = if listed { PAUSE } else { (pause * 2).min(PAUSE_MAX) };
             time::sleep(pause).await;
+        }
+    }
+
+    /// Waits before the next session. A rollback ends the pause, because only this task handles it.
+    async fn pause_without_mirror(&mut self, pause: Duration) {
+        let mut rollbacks = self.state.rollbacks();
+        if time::timeout(pause, rollbacks.wait_for(Option::is_some)).await.is_ok() {
+            self.state.forget();
         }
     }
 
@@ -287,16 +295,11 @@ impl MirrorFeed {
         };
         let filled = Instant::now();
         let (mirror, file) = (self.mirror.as_mut().expect("a mirror was listed"), self.file.as_ref());
-        let end = tail::follow(
-            &self.state,
-            &mut self.gateway_user,
-            &self.config,
-            (mirror, file),
-            &serving,
-            present,
-            self.behind_max,
-        )
-        .await;
+        // Both limits grow together, or the writes during one list could cause the next one.
+        let limits = LagLimits { time: self.behind_max, backlog: self.behind_max.as_secs() / BEHIND.as_secs() };
+        let end =
+            tail::follow(&self.state, &mut self.gateway_user, &self.config, (mirror, file), &serving, present, limits)
+                .await;
         self.orphaned_at = Instant::now();
         if filled.elapsed() > PAUSE_TOO_LARGE {
             self.file_failures = 0;

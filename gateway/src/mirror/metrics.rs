@@ -9,10 +9,11 @@ use prometheus::{
 };
 
 /// Reasons why a mirror is rebuilt, as `FeedError::reason` returns them.
-const REBUILDS: [&str; 22] = [
+const REBUILDS: [&str; 23] = [
     "file",
     "unreachable",
     "unauthorised",
+    "refused",
     "too_large",
     "too_old",
     "namespaces",

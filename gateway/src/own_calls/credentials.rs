@@ -55,6 +55,8 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 const FILE_WAIT_MAX: Duration = Duration::from_millis(250);
 /// How long the upstream may call all new tokens invalid before that counts as a wrong configuration.
 const INVALID_MAX: Duration = Duration::from_secs(10);
+/// How long a wrong password is not sent again. Each check costs the upstream much CPU time.
+const WRONG_PASSWORD_PAUSE: Duration = Duration::from_secs(4);
 /// How often the gateway logs in again for one call.
 pub(crate) const LOGINS_MAX: usize = 3;
 
@@ -66,11 +68,19 @@ pub(crate) struct GatewayUser {
     reading: Option<JoinHandle<io::Result<Credentials>>>,
     /// When the upstream began to call the tokens invalid.
     refused_since: Option<Instant>,
+    /// The last password that was wrong, and when it may be sent again.
+    wrong_password: Option<(String, Instant)>,
 }
 
 impl GatewayUser {
     pub(crate) fn new(credentials: Option<Credentials>) -> GatewayUser {
-        GatewayUser { credentials, identity: CallerIdentity::default(), reading: None, refused_since: None }
+        GatewayUser {
+            credentials,
+            identity: CallerIdentity::default(),
+            reading: None,
+            refused_since: None,
+            wrong_password: None,
+        }
     }
 
     /// Returns the identity for the gateway's next call.
@@ -136,6 +146,13 @@ impl GatewayUser {
         self.identity = CallerIdentity::default();
         self.reload_password().await;
         let Some(credentials) = &self.credentials else { return Ok(()) };
+        if self
+            .wrong_password
+            .as_ref()
+            .is_some_and(|(wrong, until)| *wrong == credentials.password && Instant::now() < *until)
+        {
+            return Err(Error::AuthFailed.into());
+        }
         let request = AuthenticateRequest { name: credentials.name.clone(), password: credentials.password.clone() };
         let anonymous = CallerIdentity::default();
         let result = caller.unary::<AuthenticateResponse>(AUTHENTICATE, &request, &anonymous, TIMEOUT).await;
@@ -144,6 +161,10 @@ impl GatewayUser {
             // Auth is disabled, or the upstream has no Auth service.
             Err(status) if status.message() == Error::AuthNotEnabled.message() => return Ok(()),
             Err(status) if status.code() == Code::Unimplemented => return Ok(()),
+            Err(status) if status.message() == Error::AuthFailed.message() => {
+                self.wrong_password = Some((request.password, Instant::now() + WRONG_PASSWORD_PAUSE));
+                return Err(status);
+            }
             Err(status) => return Err(status),
         };
         let mut token = HeaderValue::try_from(token)

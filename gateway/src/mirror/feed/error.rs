@@ -19,6 +19,9 @@ pub(crate) enum FeedError {
     /// The upstream requires a user and the gateway has none, or its user may not read the mirrored keys.
     #[error("the upstream denies the gateway read access: {0}")]
     Unauthorised(Status),
+    /// A limit of the upstream keeps refusing the mirror's watch, or its comparison after an outage.
+    #[error("the upstream keeps refusing the mirror's requests: {0}")]
+    Refused(String),
     /// The keys need more memory than the mirror may use.
     #[error("the keys do not fit into --mirror-max-bytes")]
     TooLarge,
@@ -46,8 +49,8 @@ pub(crate) enum FeedError {
     /// Loading the history for the window takes too long, or too much memory.
     #[error("loading the history from the upstream takes too long, or too much memory")]
     Late,
-    /// The watch lags for so long that a new list is faster.
-    #[error("the mirror has lagged behind the upstream for too long")]
+    /// The watch lags so far that a new list is faster, or needs less memory.
+    #[error("the mirror lags too far behind the upstream")]
     Behind,
     /// The upstream was restored to an older state, or is another cluster.
     #[error("{0}")]
@@ -60,6 +63,7 @@ impl FeedError {
         match self {
             FeedError::Unreachable(_) => "unreachable",
             FeedError::Unauthorised(_) => "unauthorised",
+            FeedError::Refused(_) => "refused",
             FeedError::TooLarge => "too_large",
             FeedError::File(_) => "file",
             FeedError::TooOld => "too_old",

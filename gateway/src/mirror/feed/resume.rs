@@ -8,18 +8,23 @@ use std::{
     cmp::Reverse,
     collections::{BTreeSet, BinaryHeap},
     ops::ControlFlow,
+    time::Duration,
 };
 
 use bytes::Bytes;
 use forebay_keyspace::mirror::MirrorReader;
 use forebay_proto::{Error, KeyRange, etcdserverpb::RangeRequest};
-use tonic::Status;
+use tokio::time;
+use tonic::{Code, Status};
 
 use super::audit;
 use crate::own_calls::{caller::UpstreamCaller, credentials::GatewayUser};
 
 /// The number of keys that are compared: this many that were written last, and as many from all over the keyspace.
 const SAMPLE_KEYS: usize = 32;
+/// The pause after a read that the upstream has refused for a limit, and how often one read may be refused.
+const REFUSAL_PAUSE: Duration = Duration::from_millis(250);
+const REFUSALS_MAX: u32 = 20;
 
 /// Returns true if the upstream had the mirror's content at the mirror's revision, as far as counts and a sample show.
 pub(super) async fn has_same_history(
@@ -42,10 +47,15 @@ async fn are_same(
     for range in ranges {
         let (key, range_end) = range.key_and_range_end();
         let request = RangeRequest { key, range_end, limit: 1, revision: reader.revision(), ..Default::default() };
-        let mut logins = 0;
+        let (mut logins, mut refusals) = (0, 0);
         loop {
             match audit::compare(caller, user.identity(), reader, &request).await {
                 Ok((audit::AuditResult::Same, _)) => break,
+                // Under a rate limit, a comparison that begins anew would never reach its end.
+                Err(status) if status.code() == Code::ResourceExhausted && refusals < REFUSALS_MAX => {
+                    refusals += 1;
+                    time::sleep(REFUSAL_PAUSE).await;
+                }
                 Err(status) if status.message() != Error::FutureRev.message() => {
                     user.log_in_after(caller, status, &mut logins).await?;
                 }

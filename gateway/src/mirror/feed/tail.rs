@@ -29,6 +29,7 @@ use super::{
     watch_protocol::{MirrorChange, ProtocolViolation, WatchError, WatchProtocol},
 };
 use crate::{
+    admission::refusal::RefusalReport,
     mirror::{
         config::MirrorConfig,
         fragments::fragments,
@@ -60,6 +61,8 @@ const LIST_BYTES_PER_SECOND: u64 = 20 << 20;
 /// Pause between two streams. It doubles each time, up to `REOPEN_PAUSE_MAX`, until a stream delivers something.
 const REOPEN_PAUSE: Duration = Duration::from_millis(20);
 const REOPEN_PAUSE_MAX: Duration = Duration::from_secs(1);
+/// After this many refused streams in a row, which take five seconds, the mirror gives up.
+const REFUSALS_MAX: u32 = 10;
 /// Pause between two steps that remove versions below the window.
 const TRIM_PAUSE: Duration = Duration::from_millis(2);
 /// Pause before the first such step with a file. A watcher may still be reading the previous values of a large delete
@@ -78,6 +81,8 @@ enum StreamEnd {
     Reopen(&'static str),
     /// Another stream can continue if the gateway's user may still watch.
     Denied(Status),
+    /// A limit of the upstream has refused the stream or a watcher. The texts are the label in metrics, and the reason.
+    Refused(&'static str, String),
     /// No stream can continue.
     Rebuild(FeedError),
 }
@@ -88,9 +93,17 @@ impl From<FeedError> for StreamEnd {
     }
 }
 
+/// How far the mirror may lag before it is listed again.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct LagLimits {
+    pub(super) time: Duration,
+    /// The limit for events that wait for a quiet prefix, in multiples of the mirror's memory or file.
+    pub(super) backlog: u64,
+}
+
 /// Follows the upstream from the mirror's revision on, until the mirror must be listed again.
 ///
-/// The mirror begins to serve when it has reached `present`. After that, it may lag for at most `behind_max`.
+/// The mirror begins to serve when it has reached `present`. After that, it may lag within `limits`.
 pub(super) async fn follow(
     state: &Arc<MirrorState>,
     gateway_user: &mut GatewayUser,
@@ -98,10 +111,11 @@ pub(super) async fn follow(
     (mirror, file): (&mut Mirror, Option<&MirrorFile>),
     serving: &Arc<ServingMirror>,
     present: i64,
-    behind_max: Duration,
+    limits: LagLimits,
 ) -> FeedError {
     let ranges = mirror.reader().ranges().clone();
-    let list_time = Duration::from_secs(file.map_or(0, MirrorFile::size) / LIST_BYTES_PER_SECOND);
+    let file_bytes = file.map_or(0, MirrorFile::size);
+    let list_time = Duration::from_secs(file_bytes / LIST_BYTES_PER_SECOND);
     let mut tail = WatchTail {
         state,
         gateway_user,
@@ -112,7 +126,8 @@ pub(super) async fn follow(
         due: Some((present, Instant::now() + PAST_MAX + list_time)),
         ranges,
         behind: None,
-        behind_max: behind_max + list_time,
+        behind_max: limits.time + list_time,
+        backlog_bytes_max: config.max_bytes.max(file_bytes).saturating_mul(limits.backlog),
         last_event_at: Instant::now(),
         stall_timeout: STALL_MAX,
         denied: false,
@@ -120,17 +135,19 @@ pub(super) async fn follow(
         cursor: None,
     };
     tail.serve_if_due();
-    let mut pause = REOPEN_PAUSE;
+    let (mut pause, mut refusals) = (REOPEN_PAUSE, 0);
     loop {
         let from = tail.mirror.revision();
         let ended = tail.stream().await;
         let was_following = state.is_following();
         state.set_following(false);
+        refusals = if matches!(ended, StreamEnd::Refused(..)) { refusals + 1 } else { 0 };
         let reason = match ended {
+            StreamEnd::Refused(_, why) if refusals >= REFUSALS_MAX => return FeedError::Refused(why),
             StreamEnd::Rebuild(end) => return end,
             StreamEnd::Denied(status) if !tail.log_in_again(&status).await => return FeedError::Unauthorised(status),
             StreamEnd::Denied(_) => DENIED,
-            StreamEnd::Reopen(reason) => reason,
+            StreamEnd::Reopen(reason) | StreamEnd::Refused(reason, _) => reason,
         };
         tracing::debug!(reason, "reopening the upstream watch");
         state.metrics.reconnected(reason);
@@ -160,6 +177,7 @@ struct WatchTail<'a> {
     /// A revision that the upstream has and the mirror lacks, and since when this is known.
     behind: Option<(i64, Instant)>,
     behind_max: Duration,
+    backlog_bytes_max: u64,
     /// When the stream was opened, or last delivered events.
     last_event_at: Instant,
     /// How long the stream may deliver no events while the mirror lags.
@@ -182,6 +200,9 @@ impl WatchTail<'_> {
         let opening = open(&self.state.caller, self.gateway_user.identity(), creates);
         let (requests, mut replies) = match time::timeout(OPEN_MAX, opening).await {
             Ok(Ok(opened)) => opened,
+            Ok(Err(status)) if status.code() == Code::ResourceExhausted => {
+                return StreamEnd::Refused("unreachable", status.message().to_owned());
+            }
             Ok(Err(_)) | Err(_) => return StreamEnd::Reopen("unreachable"),
         };
         if !self.wants_fragments {
@@ -226,7 +247,10 @@ impl WatchTail<'_> {
                         tracing::debug!(%status, "the upstream ended the watch");
                         // gRPC sends no message above 2 GiB.
                         self.wants_fragments |= status.code() == Code::ResourceExhausted;
-                        Err(StreamEnd::Reopen("ended"))
+                        Err(match RefusalReport::from_headers(&trailers) {
+                            Some(_) => StreamEnd::Refused("ended", status.message().to_owned()),
+                            None => StreamEnd::Reopen("ended"),
+                        })
                     }
                     Err(_) => {
                         self.wants_fragments |= replies.oversized_len().is_some();
@@ -307,6 +331,9 @@ impl WatchTail<'_> {
                 // The next stream reports a compaction.
                 Ok(true) | Err(FeedError::Compacted) => break,
                 Ok(false) => return Err(FeedError::Rollback(Rollback::Revision)),
+                Err(FeedError::Unreachable(status)) if status.code() == Code::ResourceExhausted => {
+                    return Err(FeedError::Refused(status.message().to_owned()));
+                }
                 Err(FeedError::Unauthorised(status)) if self.gateway_user.is_passing(&status) => {
                     time::sleep(HEARTBEAT).await;
                 }
@@ -329,9 +356,12 @@ impl WatchTail<'_> {
         if !response.events.is_empty() {
             self.last_event_at = Instant::now();
         }
-        let is_progress = response.events.is_empty();
+        let (is_progress, is_creation) = (response.events.is_empty(), response.created);
         let steps = match protocol.receive(response) {
             Ok(steps) => steps,
+            Err(WatchError::Canceled(reason)) if is_creation && denial(&reason).is_none() => {
+                return Err(StreamEnd::Refused("cancelled", reason));
+            }
             Err(WatchError::Canceled(reason)) => {
                 tracing::debug!(reason, "the upstream cancelled the watch");
                 // A member of ours does that if it has no memory for a response.
@@ -381,8 +411,8 @@ impl WatchTail<'_> {
             return Err(FeedError::TooLarge.into());
         }
         // While one prefix has a backlog and another one is quiet, the whole backlog waits. A list needs less memory.
-        if protocol.parked_bytes() > self.config.max_bytes {
-            return Err(if self.due.is_some() { FeedError::Late } else { FeedError::Behind }.into());
+        if protocol.parked_bytes() > self.backlog_bytes_max {
+            return Err(FeedError::Behind.into());
         }
         Ok(())
     }

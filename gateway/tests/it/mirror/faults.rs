@@ -321,3 +321,38 @@ async fn b40_a_rollback_is_handled_while_the_keys_do_not_fit() {
     assert_eq!(setup.put("k", "anew").await, 2);
     setup.serving().await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_mirror_whose_watch_is_refused_ends_its_streams_and_returns_later() {
+    let setup = Setup::new().await;
+    let mut stream = setup.watch(None).await;
+    stream.create(all_from(0)).await;
+    setup.etcd.refuse_watchers(true);
+    setup.etcd.break_streams();
+    assert_eq!(stream.try_next().await.unwrap_err().0, 14);
+    let metrics = [("forebay_mirror_serving", ""), ("forebay_mirror_rebuilds_total", "refused")];
+    assert_eq!(metrics.map(|(name, label)| setup.metric(name, label)), [0.0, 1.0]);
+    assert!(setup.watch(None).await.create(all_from(0)).await.canceled, "the client learns of the refusal");
+    setup.etcd.refuse_watchers(false);
+    sleep(Duration::from_secs(30)).await;
+    setup.serving().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_comparison_after_an_outage_ends_under_a_rate_limit() {
+    let setup = Setup::new().await;
+    setup.etcd.put_all((0..20).map(|number| number.to_string()), "v");
+    setup.get("k").await;
+    let mut stream = setup.watch(None).await;
+    stream.create(all_from(0)).await;
+    setup.etcd.set_down(true);
+    setup.etcd.break_streams();
+    sleep(Duration::from_secs(15)).await;
+    let reads = setup.etcd.keys_read();
+    setup.etcd.limit_ranges(Duration::from_millis(200));
+    setup.etcd.set_down(false);
+    let revision = setup.etcd.put("k", "v3");
+    assert_eq!(stream.events(1).await, [format!("{revision} k v3")]);
+    assert!(setup.etcd.keys_read() > reads + 20, "the histories were compared");
+    assert_eq!(setup.metric("forebay_mirror_rebuilds_total", ""), 0.0);
+}

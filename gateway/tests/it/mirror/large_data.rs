@@ -134,7 +134,7 @@ async fn a_backlog_that_waits_for_a_quiet_prefix_is_replaced_by_a_list() {
     let prefixes = vec!["a/".into(), "c/".into()];
     let mirror = MirrorConfig { max_bytes: 200_000, prefixes, is_confined: true, ..MirrorConfig::default() };
     let setup = Setup::over(etcd, mirror).await;
-    assert_eq!(setup.metric("forebay_mirror_rebuilds_total", "late"), 1.0);
+    assert_eq!(setup.metric("forebay_mirror_rebuilds_total", "behind"), 1.0);
     assert_eq!((Some(setup.get("a/k").await.kvs[0].mod_revision), setup.served("hit")), (last, 1.0));
 }
 

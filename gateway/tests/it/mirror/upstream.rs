@@ -64,6 +64,10 @@ struct FakeEtcdState {
     /// Set if logins return JWTs, with this auth revision.
     jwt_revision: Option<u64>,
     max_txn_ops: usize,
+    /// While true, every watcher is refused for a limit.
+    refuses_watchers: bool,
+    /// The shortest time between two ranges, and when the next one is accepted. Earlier ones are refused.
+    range_limit: Option<(Duration, tokio::time::Instant)>,
     /// While true, new calls never get a response.
     is_down: bool,
     calls: HashMap<String, usize>,
@@ -90,6 +94,8 @@ impl FakeEtcd {
             common_name: None,
             jwt_revision: None,
             max_txn_ops: 128,
+            refuses_watchers: false,
+            range_limit: None,
             is_down: false,
             calls: HashMap::new(),
             keys_read: 0,
@@ -146,6 +152,14 @@ impl FakeEtcd {
     /// Delays each new watcher, like a member that searches a long history.
     pub(crate) fn delay_watches(&self, delay: Duration) {
         self.0.state.lock().watch_delay = delay;
+    }
+
+    pub(crate) fn refuse_watchers(&self, refuses: bool) {
+        self.0.state.lock().refuses_watchers = refuses;
+    }
+
+    pub(crate) fn limit_ranges(&self, interval: Duration) {
+        self.0.state.lock().range_limit = Some((interval, tokio::time::Instant::now()));
     }
 
     pub(crate) fn lose_next(&self) {
@@ -353,6 +367,12 @@ impl FakeEtcd {
                 if !range.serializable {
                     self.require_leader()?;
                 }
+                if let Some((interval, next)) = &mut self.0.state.lock().range_limit {
+                    if tokio::time::Instant::now() < *next {
+                        return Err(Error::TooManyRequests.into());
+                    }
+                    *next = tokio::time::Instant::now() + *interval;
+                }
                 let (result, header) = {
                     let state = self.0.state.lock();
                     (state.range(&range, token), state.header())
@@ -482,6 +502,9 @@ impl WatchSource for FakeWatchSource {
         let range = KeyRange::new(request.key.clone(), request.range_end.clone());
         let (permitted, delay) = {
             let mut state = self.etcd.0.state.lock();
+            if state.refuses_watchers {
+                return Some(std::future::ready(CreateDecision::Refuse(Error::TooManyRequests.to_string())).boxed());
+            }
             state.fragments.push(request.fragment);
             (state.permit(self.token.as_deref(), &range), state.watch_delay)
         };
