@@ -18,6 +18,7 @@ use tonic::{Code, Status};
 
 use crate::{
     Gateway, Upstream,
+    admission::refusal::RefusalReport,
     request::call::OwnCall,
     response,
     upstream::{Address, EndpointRank, Pool},
@@ -116,6 +117,8 @@ impl Probes for GatewayProbes {
             let answered = response::unary(self.api.call(request).await.into()).await;
             let status = match answered.map_err(|failure| Status::unavailable(failure.to_string()))? {
                 Ok(_) => return Ok(()),
+                // The upstream is a gateway whose policy limits this one. A load balancer must not drop it for that.
+                Err(trailers) if RefusalReport::from_headers(&trailers).is_some() => return Ok(()),
                 Err(trailers) => response::status(&trailers),
             };
             match status.code() {

@@ -36,6 +36,11 @@ impl ExpectedObjects {
         ExpectedObjects { objects, object_bytes: object_bytes.unwrap_or(UNKNOWN.object_bytes) }
     }
 
+    /// The content of ranges that are deleted and not read: it causes no load. `None` means that nothing is known.
+    pub fn deleted(expected: Option<ExpectedObjects>) -> ExpectedObjects {
+        ExpectedObjects { object_bytes: 0, ..expected.unwrap_or(UNKNOWN) }
+    }
+
     /// Returns true if the size of the objects was learned, and is not merely assumed.
     pub fn has_known_size(self) -> bool {
         ![0, UNKNOWN.object_bytes].contains(&self.object_bytes)
@@ -133,6 +138,11 @@ impl Cost {
             _ => Cost::of(request, ActualCost::default(), 0),
         };
         Cost { is_worst_case: found.object_bytes == UNKNOWN.object_bytes && cost.load >= UNKNOWN.object_bytes, ..cost }
+    }
+
+    /// Returns true if the number of objects is the assumption for an unknown range.
+    pub fn has_unknown_objects(&self) -> bool {
+        self.objects == UNKNOWN.objects
     }
 
     /// Computes the actual cost from the response.

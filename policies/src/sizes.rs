@@ -41,7 +41,7 @@ impl SizeEstimates {
 
     /// The expected content of a request's ranges; `None` if one of them is unknown.
     pub fn expected(&mut self, request: &Request<'_>) -> Option<ExpectedObjects> {
-        let (mut objects, mut bytes) = (0u64, 0u64);
+        let (mut objects, mut bytes, mut largest) = (0u64, 0u64, 0);
         self.clock += 1;
         for keys in request.keys {
             let known = self.prefixes.get_mut(&*storage_key(keys));
@@ -55,6 +55,7 @@ impl SizeEstimates {
                 _ => known?.objects_in_part.or(known?.objects)?,
             };
             let mut object_bytes = known?.object_bytes;
+            largest = largest.max(object_bytes);
             if object_bytes == 0 && !matches!(keys, KeyRange::Key(_)) {
                 // The objects were only counted so far.
                 object_bytes = ExpectedObjects::counted(count, None).object_bytes;
@@ -62,7 +63,9 @@ impl SizeEstimates {
             objects = objects.saturating_add(count);
             bytes = bytes.saturating_add(count.saturating_mul(object_bytes));
         }
-        (!request.keys.is_empty()).then(|| ExpectedObjects { objects, object_bytes: bytes / objects.max(1) })
+        // A prefix that was empty at its last read keeps the size of its objects, for a count that is more recent.
+        let object_bytes = bytes.checked_div(objects).unwrap_or(largest);
+        (!request.keys.is_empty()).then_some(ExpectedObjects { objects, object_bytes })
     }
 
     /// Learns from the response to a read of one range. `count` is the count in the response, which a limit does not
@@ -209,6 +212,9 @@ mod tests {
         let locks = [prefix::range(b"/locks/")];
         sizes.learn(&Request { limit: 500, ..read(&client, &locks) }, ActualCost::default(), None);
         assert_eq!(sizes.expected(&read(&client, &locks)), Some(ExpectedObjects { objects: 0, object_bytes: 0 }));
+        sizes.learn(&read(&client, &locks), ActualCost { objects: 2, bytes: 200 }, Some(2));
+        sizes.learn(&read(&client, &locks), ActualCost::default(), None);
+        assert_eq!(ExpectedObjects::counted(3, sizes.expected(&read(&client, &locks))).object_bytes, 100);
     }
 
     #[test]

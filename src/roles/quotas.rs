@@ -28,6 +28,7 @@ pub fn register_is_current(registry: &Registry) -> prometheus::Result<IntGauge> 
 /// Other content of the key stays, because members would overwrite each other while a new file is rolled out.
 pub async fn keep_in_sync(member: Member, mut file: PolicyFile, mut policy: Policy, is_current: IntGauge) {
     let mut stored: Option<Policy> = None;
+    let mut last_error = None;
     let mut ticks = time::interval(POLL_INTERVAL);
     loop {
         ticks.tick().await;
@@ -55,9 +56,13 @@ pub async fn keep_in_sync(member: Member, mut file: PolicyFile, mut policy: Poli
             Ok(()) => {
                 tracing::info!(policy = name, quotas = enforced.len(), "quotas are enforced");
                 warn_about_gateway_features(name, &policy);
-                stored = Some(policy.clone());
+                (stored, last_error) = (Some(policy.clone()), None);
             }
-            Err(status) => tracing::warn!(policy = name, error = status.message(), "cannot store the quotas yet"),
+            Err(status) if last_error.as_deref() == Some(status.message()) => {}
+            Err(status) => {
+                tracing::warn!(policy = name, error = status.message(), "cannot store the quotas yet");
+                last_error = Some(status.message().to_owned());
+            }
         }
     }
 }

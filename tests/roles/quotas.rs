@@ -168,5 +168,33 @@ fn up_limits_objects_by_the_present_number_of_keys_unless_auth_is_enabled() {
 
     enable_auth(dir, &up);
     let refusal = ctl(dir, &up, "--user=alice:secret get /c/ --prefix").unwrap_err();
-    assert!(refusal.contains("may return") && !refusal.contains("may return 3 objects"), "{refusal}");
+    assert!(refusal.contains("may return any number of objects"), "{refusal}");
+}
+
+#[test]
+fn a_txn_that_deletes_a_range_has_no_load_and_a_limited_gateway_stays_ready() {
+    let scratch = tempfile::tempdir().unwrap();
+    let dir = scratch.path();
+    let policy = "apiVersion: forebay.dev/v1beta1\nkind: TrafficPolicy\nspec:\n  mode: Enforce\n  flowRules:\n    \
+                  - {name: reads, matchingPrecedence: 1, match: {rpcs: [Range]}, limits: {requests: 1/h}}\n    \
+                  - {name: rest, matchingPrecedence: 2, match: {}, limits: {load: 1MiB/h, loadBurst: 1MiB}}\n";
+    std::fs::write(dir.join("policy.yaml"), policy).unwrap();
+    let mut args = single_member_flags(&dir.join("data"));
+    args.push("--policy=policy.yaml".to_owned());
+    let up = Role::start_plain(dir, "up", &args);
+    ctl(dir, &up, &format!("put /q/1 {}", "v".repeat(20_000))).unwrap();
+    std::fs::write(dir.join("txn"), "\ndel /q/ --prefix\nput /audit v\n\n\n").unwrap();
+    let mut txn = Command::new(program());
+    txn.args(["ctl", "txn", "--command-timeout=60s", &format!("--endpoints=127.0.0.1:{}", up.port)]);
+    let output = txn.stdin(std::fs::File::open(dir.join("txn")).unwrap()).output().unwrap();
+    assert!(output.stdout.starts_with(b"SUCCESS\n\n1\n"), "{output:?}");
+
+    // The first read uses up the rate, so `up` refuses the reads of the gateway's readiness checks.
+    ctl(dir, &up, "get /audit").unwrap();
+    let front = gateway(dir, "front", &up, "--member-list=members");
+    assert!(ctl(dir, &front, "get /audit").unwrap_err().contains("too many requests"));
+    let mut probe = std::net::TcpStream::connect(("127.0.0.1", front.port)).unwrap();
+    std::io::Write::write_all(&mut probe, b"GET /readyz HTTP/1.0\r\n\r\n").unwrap();
+    let page = std::io::read_to_string(probe).unwrap();
+    assert!(page.contains(" 200 OK"), "{page}");
 }

@@ -1,21 +1,23 @@
 //! Estimates how many objects a request covers, and how large they are.
 
-use forebay_policies::{ActualCost, ExpectedObjects, Request, ScannedObjects};
+use forebay_policies::{ActualCost, ExpectedObjects, Request, Rpc, ScannedObjects};
 use forebay_proto::KeyRange;
 
 use super::AdmissionState;
 use crate::request::{admitted::AdmittedRequest, summary::RequestSummary};
 
 impl AdmissionState {
-    /// Counts the objects if it can, and takes all else from earlier responses. Returns `None` if
-    /// the number is unknown.
+    /// Counts the objects if it can, and takes all else from earlier responses. Returns `None` if the number is
+    /// unknown.
     pub(crate) fn expected(&self, request: &Request<'_>, summary: Option<&RequestSummary>) -> Option<ExpectedObjects> {
         let learned = self.sizes.lock().expected(request);
         let is_past = summary.and_then(|summary| summary.range).is_some_and(|range| range.revision > 0);
         if is_past || request.has_only_single_keys() {
             return learned;
         }
-        self.current_count(request.keys).map(|objects| ExpectedObjects::counted(objects, learned)).or(learned)
+        let counted = self.current_count(request.keys).map(|objects| ExpectedObjects::counted(objects, learned));
+        let only_deletes_ranges = request.rpc == Rpc::Txn && summary.is_some_and(|txn| txn.txn_ranges.is_empty());
+        if only_deletes_ranges { Some(ExpectedObjects::deleted(counted.or(learned))) } else { counted.or(learned) }
     }
 
     /// Estimates what a txn reads in its ranges. Only current counts are used. Those from earlier responses may

@@ -77,10 +77,12 @@ impl Refusal {
             (Limit::Ops, _) => RefusalKind::Invalid(Error::TooManyOps),
             (Limit::Objects, _) => {
                 let objects_max = lowest(|limits| limits.objects);
+                let objects =
+                    if cost.has_unknown_objects() { "any number of".into() } else { cost.objects.to_string() };
                 RefusalKind::TooLarge(format!(
-                    "forebay: rule {}: the range may return {} objects, but only {objects_max} are allowed; \
+                    "forebay: rule {}: the range may return {objects} objects, but only {objects_max} are allowed; \
                      read it with a limit",
-                    rule.name, cost.objects
+                    rule.name
                 ))
             }
             (Limit::TxnObjects, _) => {
