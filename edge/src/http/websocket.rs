@@ -46,6 +46,8 @@ const FORWARDED: [HeaderName; 5] = [ORIGIN, REFERER, HOST, USER_AGENT, FORWARDED
 const QUEUED_MAX: usize = 32;
 /// A longer message waits until the queue is empty, which bounds the queue's memory.
 const QUEUED_BYTES_MAX: usize = 1 << 10;
+/// How long the call may leave a message unread before the next one is received.
+const READ_AHEAD_DELAY: Duration = Duration::from_millis(100);
 
 /// The size of an idle connection's buffers. Larger messages use more memory while they are handled.
 const BUFFER_BYTES: usize = 4 << 10;
@@ -186,6 +188,10 @@ async fn receive(
             }
         }
         partial.clear();
+        // A close ends the call, so it should not overtake the messages before it.
+        if let Some(open) = &values {
+            let _ = time::timeout(READ_AHEAD_DELAY, open.reserve_many(QUEUED_MAX)).await;
+        }
     }
 }
 

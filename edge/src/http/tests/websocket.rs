@@ -83,7 +83,19 @@ async fn a_close_is_noticed_while_the_call_reads_no_values() {
         socket.send(Message::text(r#"{"create_request":{}}"#)).await.unwrap();
     }
     socket.close(None).await.unwrap();
-    assert!(matches!(timeout(Duration::from_secs(1), socket.next()).await, Ok(Some(Ok(Message::Close(_))))));
+    assert!(matches!(timeout(Duration::from_secs(2), socket.next()).await, Ok(Some(Ok(Message::Close(_))))));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_close_does_not_overtake_the_values_before_it() {
+    let (mut socket, _) = open(&front().0, "/v3/watch", &[]).await.unwrap();
+    for _ in 0..20 {
+        socket.feed(Message::text(r#"{"create_request":{}}"#)).await.unwrap();
+    }
+    socket.close(None).await.unwrap();
+    for _ in 0..19 {
+        assert!(text(&mut socket).await.contains("created"));
+    }
 }
 
 #[tokio::test]
