@@ -214,16 +214,16 @@ impl MirrorFeed {
                 // The gateway had access before. Since then, auth was enabled or permissions were changed. The next
                 // session logs in again.
                 FeedError::Unauthorised(status) if listed || self.gateway_user.is_passing(status) => {}
-                FeedError::Unauthorised(_) | FeedError::TooOld | FeedError::Namespaces | FeedError::Refused(_) => {
-                    self.drop_mirror().await;
-                    self.state.set_unavailable();
-                    let is_refused = matches!(end, FeedError::Refused(_));
-                    self.pause_without_mirror(if is_refused { PAUSE_REFUSED } else { PAUSE_MISCONFIGURED }).await;
+                FeedError::Unauthorised(_) | FeedError::TooOld | FeedError::Namespaces => {
+                    self.pause_without_mirror(PAUSE_MISCONFIGURED).await;
+                    continue;
+                }
+                FeedError::Refused(_) | FeedError::Unverified(_) => {
+                    self.is_contradicted |= matches!(end, FeedError::Unverified(_));
+                    self.pause_without_mirror(PAUSE_REFUSED).await;
                     continue;
                 }
                 FeedError::TooLarge => {
-                    self.drop_mirror().await;
-                    self.state.set_unavailable();
                     self.skips_history = true;
                     self.pause_without_mirror(PAUSE_TOO_LARGE).await;
                     // The disk may have room again.
@@ -241,8 +241,10 @@ impl MirrorFeed {
         }
     }
 
-    /// Waits before the next session. A rollback ends the pause, because only this task handles it.
+    /// Drops the mirror, and waits. A rollback ends the pause, because only this task handles it.
     async fn pause_without_mirror(&mut self, pause: Duration) {
+        self.drop_mirror().await;
+        self.state.set_unavailable();
         let mut rollbacks = self.state.rollbacks();
         if time::timeout(pause, rollbacks.wait_for(Option::is_some)).await.is_ok() {
             self.state.forget();

@@ -2,7 +2,7 @@
 
 use forebay_keyspace::mirror::Desync;
 use forebay_proto::Error;
-use tonic::Status;
+use tonic::{Code, Status};
 
 use super::{file::FileError, watch_protocol::ProtocolViolation};
 use crate::{
@@ -19,9 +19,12 @@ pub(crate) enum FeedError {
     /// The upstream requires a user and the gateway has none, or its user may not read the mirrored keys.
     #[error("the upstream denies the gateway read access: {0}")]
     Unauthorised(Status),
-    /// A limit of the upstream keeps refusing the mirror's watch, or its comparison after an outage.
-    #[error("the upstream keeps refusing the mirror's requests: {0}")]
+    /// A limit of the upstream keeps refusing the mirror's watch.
+    #[error("the upstream keeps refusing the mirror's watch: {0}")]
     Refused(String),
+    /// A limit of the upstream keeps refusing the comparison after an outage, so it may have been restored.
+    #[error("the upstream keeps refusing the reads that compare it with the mirror: {0}")]
+    Unverified(String),
     /// The keys need more memory than the mirror may use.
     #[error("the keys do not fit into --mirror-max-bytes")]
     TooLarge,
@@ -63,7 +66,7 @@ impl FeedError {
         match self {
             FeedError::Unreachable(_) => "unreachable",
             FeedError::Unauthorised(_) => "unauthorised",
-            FeedError::Refused(_) => "refused",
+            FeedError::Refused(_) | FeedError::Unverified(_) => "refused",
             FeedError::TooLarge => "too_large",
             FeedError::File(_) => "file",
             FeedError::TooOld => "too_old",
@@ -90,6 +93,11 @@ impl From<Status> for FeedError {
             _ => FeedError::Unreachable(status),
         }
     }
+}
+
+/// Returns true if a limit of the upstream has refused a call. etcd's grpc-proxy keeps only the text.
+pub(super) fn is_limited(status: &Status) -> bool {
+    status.code() == Code::ResourceExhausted || status.message() == Error::TooManyRequests.message()
 }
 
 #[cfg(test)]

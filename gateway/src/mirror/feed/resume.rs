@@ -15,9 +15,9 @@ use bytes::Bytes;
 use forebay_keyspace::mirror::MirrorReader;
 use forebay_proto::{Error, KeyRange, etcdserverpb::RangeRequest};
 use tokio::time;
-use tonic::{Code, Status};
+use tonic::Status;
 
-use super::audit;
+use super::{audit, error::is_limited};
 use crate::own_calls::{caller::UpstreamCaller, credentials::GatewayUser};
 
 /// The number of keys that are compared: this many that were written last, and as many from all over the keyspace.
@@ -52,7 +52,7 @@ async fn are_same(
             match audit::compare(caller, user.identity(), reader, &request).await {
                 Ok((audit::AuditResult::Same, _)) => break,
                 // Under a rate limit, a comparison that begins anew would never reach its end.
-                Err(status) if status.code() == Code::ResourceExhausted && refusals < REFUSALS_MAX => {
+                Err(status) if is_limited(&status) && refusals < REFUSALS_MAX => {
                     refusals += 1;
                     time::sleep(REFUSAL_PAUSE).await;
                 }

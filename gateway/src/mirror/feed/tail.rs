@@ -10,7 +10,7 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use forebay_keyspace::mirror::{Mirror, Ranges};
 use forebay_proto::{
-    KeyRange,
+    Error, KeyRange,
     etcdserverpb::{WatchCreateRequest, WatchResponse},
     mvccpb::Event,
 };
@@ -23,13 +23,12 @@ use tonic::{Code, Status};
 
 use super::{
     audit::{self, AuditCursor, AuditResult, audit},
-    error::FeedError,
+    error::{FeedError, is_limited},
     file::MirrorFile,
     resume::has_same_history,
     watch_protocol::{MirrorChange, ProtocolViolation, WatchError, WatchProtocol},
 };
 use crate::{
-    admission::refusal::RefusalReport,
     mirror::{
         config::MirrorConfig,
         fragments::fragments,
@@ -61,8 +60,13 @@ const LIST_BYTES_PER_SECOND: u64 = 20 << 20;
 /// Pause between two streams. It doubles each time, up to `REOPEN_PAUSE_MAX`, until a stream delivers something.
 const REOPEN_PAUSE: Duration = Duration::from_millis(20);
 const REOPEN_PAUSE_MAX: Duration = Duration::from_secs(1);
-/// After this many refused streams in a row, which take five seconds, the mirror gives up.
+/// After this many refused streams in a row, the mirror gives up.
 const REFUSALS_MAX: u32 = 10;
+/// How long limits may refuse the comparison after an outage, and the pause before it begins again.
+const UNVERIFIED_MAX: Duration = Duration::from_secs(30);
+const LIMITED_PAUSE: Duration = Duration::from_secs(1);
+/// How many times its memory a mirror with a file may use for a backlog, because its list takes much longer.
+const BACKLOG_FACTOR_WITH_FILE: u64 = 4;
 /// Pause between two steps that remove versions below the window.
 const TRIM_PAUSE: Duration = Duration::from_millis(2);
 /// Pause before the first such step with a file. A watcher may still be reading the previous values of a large delete
@@ -97,7 +101,7 @@ impl From<FeedError> for StreamEnd {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct LagLimits {
     pub(super) time: Duration,
-    /// The limit for events that wait for a quiet prefix, in multiples of the mirror's memory or file.
+    /// The limit for events that wait for a quiet prefix, in multiples of the first limit.
     pub(super) backlog: u64,
 }
 
@@ -116,6 +120,7 @@ pub(super) async fn follow(
     let ranges = mirror.reader().ranges().clone();
     let file_bytes = file.map_or(0, MirrorFile::size);
     let list_time = Duration::from_secs(file_bytes / LIST_BYTES_PER_SECOND);
+    let backlog_bytes = file_bytes.clamp(config.max_bytes, config.max_bytes.saturating_mul(BACKLOG_FACTOR_WITH_FILE));
     let mut tail = WatchTail {
         state,
         gateway_user,
@@ -127,7 +132,7 @@ pub(super) async fn follow(
         ranges,
         behind: None,
         behind_max: limits.time + list_time,
-        backlog_bytes_max: config.max_bytes.max(file_bytes).saturating_mul(limits.backlog),
+        backlog_bytes_max: backlog_bytes.saturating_mul(limits.backlog),
         last_event_at: Instant::now(),
         stall_timeout: STALL_MAX,
         denied: false,
@@ -200,7 +205,7 @@ impl WatchTail<'_> {
         let opening = open(&self.state.caller, self.gateway_user.identity(), creates);
         let (requests, mut replies) = match time::timeout(OPEN_MAX, opening).await {
             Ok(Ok(opened)) => opened,
-            Ok(Err(status)) if status.code() == Code::ResourceExhausted => {
+            Ok(Err(status)) if is_limited(&status) => {
                 return StreamEnd::Refused("unreachable", status.message().to_owned());
             }
             Ok(Err(_)) | Err(_) => return StreamEnd::Reopen("unreachable"),
@@ -247,9 +252,9 @@ impl WatchTail<'_> {
                         tracing::debug!(%status, "the upstream ended the watch");
                         // gRPC sends no message above 2 GiB.
                         self.wants_fragments |= status.code() == Code::ResourceExhausted;
-                        Err(match RefusalReport::from_headers(&trailers) {
-                            Some(_) => StreamEnd::Refused("ended", status.message().to_owned()),
-                            None => StreamEnd::Reopen("ended"),
+                        Err(match status.message() == Error::TooManyRequests.message() {
+                            true => StreamEnd::Refused("ended", status.message().to_owned()),
+                            false => StreamEnd::Reopen("ended"),
                         })
                     }
                     Err(_) => {
@@ -316,7 +321,7 @@ impl WatchTail<'_> {
     /// It may have been restored meanwhile, and written beyond the mirror's revision. No header shows that.
     async fn verify_after_outage(&mut self) -> Result<(), FeedError> {
         self.state.is_verified.send_replace(false);
-        let mut is_refused = false;
+        let (mut is_refused, mut limited_since) = (false, None);
         loop {
             let compared = async {
                 // After a restore, etcd does not refuse an old simple token. It waits for the token's raft index.
@@ -331,8 +336,11 @@ impl WatchTail<'_> {
                 // The next stream reports a compaction.
                 Ok(true) | Err(FeedError::Compacted) => break,
                 Ok(false) => return Err(FeedError::Rollback(Rollback::Revision)),
-                Err(FeedError::Unreachable(status)) if status.code() == Code::ResourceExhausted => {
-                    return Err(FeedError::Refused(status.message().to_owned()));
+                Err(FeedError::Unreachable(status)) if is_limited(&status) => {
+                    if limited_since.get_or_insert_with(Instant::now).elapsed() >= UNVERIFIED_MAX {
+                        return Err(FeedError::Unverified(status.message().to_owned()));
+                    }
+                    time::sleep(LIMITED_PAUSE).await;
                 }
                 Err(FeedError::Unauthorised(status)) if self.gateway_user.is_passing(&status) => {
                     time::sleep(HEARTBEAT).await;

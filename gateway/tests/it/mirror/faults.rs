@@ -356,3 +356,17 @@ async fn the_comparison_after_an_outage_ends_under_a_rate_limit() {
     assert!(setup.etcd.keys_read() > reads + 20, "the histories were compared");
     assert_eq!(setup.metric("forebay_mirror_rebuilds_total", ""), 0.0);
 }
+
+#[tokio::test(start_paused = true)]
+async fn b40_watchers_end_as_compacted_if_a_limit_prevents_the_comparison_after_an_outage() {
+    let setup = Setup::new().await;
+    let mut stream = setup.watch(None).await;
+    stream.create(all_from(0)).await;
+    setup.etcd.set_down(true);
+    setup.etcd.break_streams();
+    sleep(Duration::from_secs(15)).await;
+    setup.etcd.limit_ranges(Duration::from_secs(3600));
+    setup.etcd.set_down(false);
+    let ended = stream.next().await;
+    assert!(ended.canceled && ended.compact_revision > 0, "{ended:?}");
+}
