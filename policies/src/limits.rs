@@ -115,7 +115,7 @@ pub struct Receipt {
     occupies: Occupancy,
 }
 
-/// What a request holds until it is settled.
+/// The kind of slot that a request holds until it is settled.
 #[derive(Clone, Copy, Debug)]
 enum Occupancy {
     Running,
@@ -153,7 +153,7 @@ const SHARED: u64 = 1;
 /// The retry delay if too many requests are running. The time at which one will end is unknown.
 const RETRY_OCCUPIED: Duration = Duration::from_secs(1);
 
-/// How many requests one that waits for a rate counts as. A share that is too small grows by this factor each round.
+/// The weight of a request that waits for a rate. A share that is too small grows by this factor each round.
 const WAITING_DEMAND: u64 = 2;
 
 /// This gateway's part of a rule's rates in millionths, if several gateways share the limits.

@@ -1,4 +1,4 @@
-//! What admission asks a member in the same process, without a call.
+//! The interface to a member in the same process, which admission uses without a call.
 
 use std::fmt::Debug;
 

@@ -97,7 +97,7 @@ impl From<FeedError> for StreamEnd {
     }
 }
 
-/// How far the mirror may lag before it is listed again.
+/// The limits of the mirror's lag. Beyond them, it is listed again.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct LagLimits {
     pub(super) time: Duration,
