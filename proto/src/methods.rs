@@ -286,9 +286,9 @@ impl Rpc {
         matches!(self, Rpc::Put | Rpc::DeleteRange | Rpc::Txn | Rpc::LeaseGrant | Rpc::LeaseRevoke)
     }
 
-    /// Returns true if requests name keys.
+    /// Returns true if requests name keys. The name of a lock or an election counts as its key.
     pub fn names_keys(self) -> bool {
-        self.answers_objects() || matches!(self, Rpc::Put | Rpc::Watch)
+        self.answers_objects() || matches!(self, Rpc::Put | Rpc::Watch | Rpc::Lock | Rpc::Campaign)
     }
 }
 

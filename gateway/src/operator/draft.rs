@@ -182,7 +182,7 @@ fn protecting_rule<'a>(traffic: &Traffic, policy: &'a Policy) -> Result<Option<&
     let longer = named.map(String::as_bytes).filter(|named| named.starts_with(&traffic.prefix));
     for start in std::iter::once(&traffic.prefix[..]).chain(longer) {
         for keys in [[KeyRange::Key(start.to_vec().into())], [prefix::range(start)]] {
-            let keys = if traffic.rpc.names_keys() || !traffic.prefix.is_empty() { &keys[..] } else { &[] };
+            let keys = if traffic.rpc.names_keys() { &keys[..] } else { &[] };
             let request = Request { keys, ..Request::new(&client, traffic.rpc) };
             let cost = Cost::predict(&request, None);
             for rule in policy.rules.iter().filter(|rule| rule.matches.holds(&request, &cost)) {

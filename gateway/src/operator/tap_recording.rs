@@ -18,6 +18,7 @@ use forebay_proto::{
     each_part,
     etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest, request_op::Request as Op},
     tap::{read_line, value_length},
+    v3lockpb::LockRequest,
 };
 use prost::Message as _;
 use serde::Deserialize;
@@ -138,7 +139,8 @@ impl Line {
             client = client.clone().with(attribute).unwrap_or(client);
         }
         let message = self.request.map(|request| message(rpc, request)).transpose()?.flatten();
-        if message.is_none() && rpc.names_keys() && rpc.work() != Work::Stream {
+        // Streams are recorded without a message, and so were locks by older releases.
+        if message.is_none() && rpc.names_keys() && rpc.work() != Work::Stream && !rpc.waits_for_clients() {
             return Ok(None);
         }
         let mut summary = message.as_ref().and_then(|message| scan(rpc, message)).unwrap_or_default();
@@ -191,6 +193,7 @@ fn message(rpc: Rpc, request: Value) -> Result<Option<Bytes>, String> {
     let message = match rpc {
         Rpc::Range | Rpc::RangeStream => read::<RangeRequest>(request)?.encode_to_vec(),
         Rpc::DeleteRange => read::<DeleteRangeRequest>(request)?.encode_to_vec(),
+        Rpc::Lock | Rpc::Campaign => read::<LockRequest>(request)?.encode_to_vec(),
         Rpc::Put => {
             let mut put: PutRequest = read(request)?;
             fill(&mut put);
@@ -260,6 +263,16 @@ mod tests {
                 format!(r#"{{"atMicros":1,"rpc":"DeleteRange","rule":"{rule}","request":{{"key":"L2EvYg=="}}}}"#);
             assert_eq!(read_recording(line.as_bytes()).expect("a recording").shapes[0].elects, elects);
         }
+    }
+
+    #[test]
+    fn a_lock_has_its_name_as_key_unless_an_older_release_recorded_it() {
+        let keys = |request: &str| {
+            let line = format!(r#"{{"atMicros":1,"rpc":"Lock","request":{request}}}"#);
+            read_recording(line.as_bytes()).expect("a recording").shapes[0].keys.clone()
+        };
+        assert_eq!(keys(r#"{"name":"L2EvYg==","lease":"7"}"#), [KeyRange::Key("/a/b".into())]);
+        assert_eq!(keys("null"), []);
     }
 
     #[test]

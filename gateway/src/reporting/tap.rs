@@ -20,6 +20,7 @@ use forebay_proto::{
         request_op::Request as Op,
     },
     tap::hide_value,
+    v3lockpb::LockRequest,
 };
 use prost::Message as _;
 use serde_json::{Value, json};
@@ -139,6 +140,8 @@ fn request(rpc: Rpc, message: &Bytes) -> Option<Value> {
             each_part(&mut txn, measured, bare);
             shown(&txn)
         }
+        // A campaign has the fields of a lock, and a value, which is dropped here.
+        Rpc::Lock | Rpc::Campaign => shown(&LockRequest::decode(message.clone()).ok()?),
         _ => None,
     }
 }
@@ -158,7 +161,7 @@ fn shown(request: &(impl prost::Message + serde::Serialize)) -> Option<Value> {
 
 #[cfg(test)]
 mod tests {
-    use forebay_proto::etcdserverpb::RequestOp;
+    use forebay_proto::{etcdserverpb::RequestOp, v3electionpb::CampaignRequest};
 
     use super::*;
 
@@ -170,6 +173,9 @@ mod tests {
         let put = PutRequest { key: "a".into(), value: "secret".into(), ..Default::default() };
         let shown = request(Rpc::Put, &put.encode_to_vec().into());
         assert_eq!(shown, Some(json!({"key": "YQ==", "value": "Ng=="})));
+        let campaign = CampaignRequest { name: "a".into(), lease: 7, value: "secret".into() };
+        let shown = request(Rpc::Campaign, &campaign.encode_to_vec().into());
+        assert_eq!(shown, Some(json!({"name": "YQ==", "lease": "7"})));
         assert_eq!(request(Rpc::LeaseGrant, &Bytes::new()), None);
     }
 

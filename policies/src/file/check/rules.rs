@@ -123,9 +123,7 @@ fn matches(matches: &Match, position: &CheckPosition, findings: &mut Findings) {
                 findings.warn(&position, "the typographic quotes are part of the prefix").hint("use \" or '");
             }
         }
-        // The name of a lock or an election counts as its key.
-        let has_keys = |rpc: &Rpc| rpc.names_keys() || matches!(rpc, Rpc::Lock | Rpc::Campaign);
-        if !prefixes.is_empty() && !matches.rpcs.is_empty() && !matches.rpcs.iter().any(has_keys) {
+        if !prefixes.is_empty() && !matches.rpcs.is_empty() && !matches.rpcs.iter().any(|rpc| rpc.names_keys()) {
             findings.error(&position.key(key), "none of the rule's methods has keys, so the rule matches nothing");
         }
     }
