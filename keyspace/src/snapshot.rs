@@ -127,6 +127,11 @@ impl<'s> Snapshot<'s> {
         self.tree.scan(range, at, Direction::Descending, visit);
     }
 
+    /// The number of keys that are in these ranges now. A key counts once for each range that has it.
+    pub fn count_now(&self, ranges: &[KeyRange]) -> u64 {
+        ranges.iter().map(|range| self.count(range, self.revision) as u64).sum()
+    }
+
     /// The number of keys in a range at revision `at`. This takes O(log n) at the current revision.
     ///
     /// At a past revision, it either undoes the later changes in the current count, or scans the range. It chooses the

@@ -61,6 +61,7 @@ mod error;
 pub mod json;
 pub mod methods;
 mod nesting;
+pub mod own_keys;
 pub mod quotas;
 mod range;
 pub mod rpc;

@@ -204,17 +204,14 @@ impl Member {
         if self.auth().is_enabled() {
             return None;
         }
-        let counted = self.0.reader.evaluate(|snapshot| {
-            Ok(ranges.iter().map(|range| snapshot.count(range, snapshot.revision()) as u64).sum())
-        });
-        counted.ok()
+        self.0.reader.evaluate(|snapshot| Ok(snapshot.count_now(ranges))).ok()
     }
 
     /// The number of keys.
     pub(crate) fn key_count(&self) -> i64 {
         let view = self.0.reader.view();
         // A compaction in the meantime does not change the count.
-        view.evaluate(|snapshot| Ok(snapshot.count(&KeyRange::all(), snapshot.revision()))).unwrap_or(0) as i64
+        view.evaluate(|snapshot| Ok(snapshot.count_now(&[KeyRange::all()]))).unwrap_or(0) as i64
     }
 
     pub(crate) fn lessor(&self) -> MutexGuard<'_, Lessor> {

@@ -9,6 +9,7 @@ use forebay_proto::{
     },
     key_after,
     mvccpb::{Event, KeyValue, event::EventType},
+    own_keys::is_own_key,
     prefix_end,
 };
 use tokio::sync::mpsc::{self, UnboundedReceiver};
@@ -27,8 +28,6 @@ const PAGE: i64 = 1000;
 const PAGES_AHEAD: usize = 1024;
 /// Interval at which the number of copied keys is printed.
 const REPORT: Duration = Duration::from_secs(30);
-/// The folders in which Forebay keeps the state of one cluster. Stored quotas would apply to the copy itself.
-const CLUSTER_STATE: [&[u8]; 3] = [b"forebay/quotas/", b"forebay/quota/", b"forebay/gateways/"];
 
 /// A copy from one cluster to another.
 struct Mirror {
@@ -104,8 +103,8 @@ impl Mirror {
             Some(rest) => [&self.new_prefix[..], rest].concat().into(),
             None => key.clone(),
         };
-        let is_cluster_state = CLUSTER_STATE.iter().any(|folder| renamed.starts_with(folder));
-        (!is_cluster_state || self.new_prefix.starts_with(b"forebay/")).then_some(renamed)
+        // Forebay's own keys describe one cluster. Stored quotas would apply to the copy itself.
+        (!is_own_key(&renamed) || self.new_prefix.starts_with(b"forebay/")).then_some(renamed)
     }
 
     /// Returns the first key and the end of the copied range.

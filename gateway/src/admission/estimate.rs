@@ -60,9 +60,6 @@ impl AdmissionState {
         if !ranges.iter().all(|range| mirror.reader().ranges().covers(range)) {
             return None;
         }
-        let counted = mirror.reader().view().evaluate(|snapshot| {
-            Ok(ranges.iter().map(|range| snapshot.count(range, snapshot.revision()) as u64).sum())
-        });
-        counted.ok()
+        mirror.reader().view().evaluate(|snapshot| Ok(snapshot.count_now(ranges))).ok()
     }
 }

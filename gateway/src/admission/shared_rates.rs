@@ -14,6 +14,7 @@ use forebay_proto::{
         DeleteRangeRequest, DeleteRangeResponse, LeaseGrantRequest, LeaseGrantResponse, PutRequest, RangeRequest,
         RequestOp, TxnRequest, TxnResponse, request_op::Request, response_op::Response,
     },
+    own_keys::SHARED_RATES,
 };
 use tokio::time::{self, Instant, MissedTickBehavior};
 use tonic::{Code, Status};
@@ -27,8 +28,6 @@ const EXCHANGE_INTERVAL: Duration = Duration::from_secs(3);
 const TTL: Duration = Duration::from_secs(15);
 /// How long a gateway that stops tries to delete its key.
 const LEAVE_MAX: Duration = Duration::from_secs(1);
-/// The prefix of the keys. The name of the policy follows it.
-const GATEWAYS: &str = "forebay/gateways/";
 const WHOLE: u64 = Share::WHOLE.0 as u64;
 
 /// The demand on one gateway, by rule name, in millionths of the rule's rate.
@@ -54,7 +53,7 @@ impl Admission {
             if let Some(status) = denied.filter(|_| !is_denied) {
                 tracing::warn!(
                     %status,
-                    "cannot share limits with other gateways: the upstream refused a write under {GATEWAYS}"
+                    "cannot share limits with other gateways: the upstream refused a write under {SHARED_RATES}"
                 );
             }
             is_denied = denied.is_some();
@@ -100,7 +99,7 @@ fn has_shares(policy: &Policy) -> bool {
 
 /// The prefix of the keys of all gateways with this policy.
 fn folder(policy: &Policy) -> String {
-    format!("{GATEWAYS}{}/", policy.name)
+    format!("{SHARED_RATES}{}/", policy.name)
 }
 
 /// Returns for each rule the part of its rate that was asked for. Of two rates, the scarcer one counts.

@@ -47,7 +47,7 @@ use tokio::time::{self, Instant};
 use self::{
     error::FeedError,
     file::{FileError, MirrorDir, MirrorFile, SavedMirror},
-    tail::LagLimits,
+    tail::BEHIND,
     watch_protocol::has_reliable_progress,
 };
 use super::{
@@ -70,11 +70,7 @@ const PAUSE_MISCONFIGURED: Duration = Duration::from_secs(5);
 const PAUSE_REFUSED: Duration = Duration::from_secs(60);
 /// Pause before keys that did not fit are listed again, because a list is expensive for the upstream.
 const PAUSE_TOO_LARGE: Duration = Duration::from_secs(300);
-/// How long the mirror may lag before it is listed again. It doubles each time in a row, up to `BEHIND_LONGEST`.
-///
-/// After a bulk load, an etcd that lags with a watch reads its history again for every part that it sends. That can
-/// take minutes, and meanwhile the upstream must answer all reads.
-const BEHIND: Duration = Duration::from_secs(15);
+/// The limit of the lag doubles with each list that it causes in a row, from [`BEHIND`] up to this.
 const BEHIND_LONGEST: Duration = Duration::from_secs(240);
 /// How long the upstream may take to tell its version.
 const VERSION_WAIT_MAX: Duration = Duration::from_secs(3);
@@ -297,11 +293,17 @@ impl MirrorFeed {
         };
         let filled = Instant::now();
         let (mirror, file) = (self.mirror.as_mut().expect("a mirror was listed"), self.file.as_ref());
-        // Both limits grow together, or the writes during one list could cause the next one.
-        let limits = LagLimits { time: self.behind_max, backlog: self.behind_max.as_secs() / BEHIND.as_secs() };
-        let end =
-            tail::follow(&self.state, &mut self.gateway_user, &self.config, (mirror, file), &serving, present, limits)
-                .await;
+        let behind_max = self.behind_max;
+        let end = tail::follow(
+            &self.state,
+            &mut self.gateway_user,
+            &self.config,
+            (mirror, file),
+            &serving,
+            present,
+            behind_max,
+        )
+        .await;
         self.orphaned_at = Instant::now();
         if filled.elapsed() > PAUSE_TOO_LARGE {
             self.file_failures = 0;

@@ -42,6 +42,7 @@ use forebay_policies::{
 use forebay_proto::{
     KeyRange,
     etcdserverpb::{InternalRaftRequest, TxnRequest, request_op::Request},
+    own_keys::QUOTA_RECORDS,
     txn_operations,
 };
 use parking_lot::Mutex;
@@ -51,7 +52,7 @@ use tokio::sync::Notify;
 ///
 /// Quotas are enforced while a Forebay member leads. In a mixed cluster, they are not enforced while an etcd member
 /// leads, nor for writes that clients send to an etcd member.
-pub(crate) const RECORDS: &[u8] = b"forebay/quotas/";
+pub(crate) const RECORDS: &[u8] = QUOTA_RECORDS.as_bytes();
 
 /// Returns true for the keys with the quotas. Their values must stay in memory.
 pub(crate) fn is_record(key: &[u8]) -> bool {

@@ -11,7 +11,7 @@ use std::{
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use forebay_policies::{Policy, Quota, prefix};
-use forebay_proto::KeyRange;
+use forebay_proto::{KeyRange, own_keys::QUOTA_GUARDS};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -30,9 +30,6 @@ pub(crate) struct BudgetUsage {
 
 /// How long a count is used. Writes that bypass the gateway are missing in it.
 pub(super) const COUNT_AGE_MAX: Duration = Duration::from_millis(100);
-
-/// The prefix of the guard keys.
-const GUARDS: &[u8] = b"forebay/quota/";
 
 /// The state of one budget.
 pub(super) struct ObjectBudget {
@@ -125,7 +122,7 @@ impl Drop for PendingObjects {
 impl ObjectBudget {
     pub(super) fn new(quota: &str, prefix: &[u8], limit: u64) -> ObjectBudget {
         let mut guard = BytesMut::new();
-        for part in [GUARDS, quota.as_bytes(), b":", prefix] {
+        for part in [QUOTA_GUARDS.as_bytes(), quota.as_bytes(), b":", prefix] {
             guard.put_slice(part);
         }
         ObjectBudget {

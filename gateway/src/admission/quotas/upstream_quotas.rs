@@ -12,7 +12,10 @@ use forebay_policies::{
     Mode, Policy, Quota,
     file::{quotas_from_json, quotas_to_json},
 };
-use forebay_proto::quotas::{HOLD, HoldRequest, HoldResponse};
+use forebay_proto::{
+    own_keys::QUOTA_RECORDS,
+    quotas::{HOLD, HoldRequest, HoldResponse},
+};
 use tokio::time;
 use tonic::{Code, Status};
 
@@ -174,7 +177,7 @@ async fn warn_about_stored_quotas(gateway_client: &GatewayClient, policy: &Polic
     };
     if quotas_from_json(&response.quotas).is_ok_and(|stored| !stored.is_empty()) {
         tracing::warn!(
-            key = format!("forebay/quotas/{}", stored_name(policy)),
+            key = format!("{QUOTA_RECORDS}{}", stored_name(policy)),
             "this gateway's policy enforces no quota, but the cluster still enforces stored ones; to lift them, delete \
              the key"
         );
@@ -187,7 +190,7 @@ async fn warn_about_stored_quotas(gateway_client: &GatewayClient, policy: &Polic
 pub(crate) fn warn_if_renamed(old: &Policy, new: &Policy) {
     if stored_name(old) != stored_name(new) && !enforced(old).is_empty() {
         tracing::warn!(
-            key = format!("forebay/quotas/{}", stored_name(old)),
+            key = format!("{QUOTA_RECORDS}{}", stored_name(old)),
             "the policy has a new name. A cluster of Forebay members still enforces the quotas of the old one; to lift \
              them, delete the key"
         );

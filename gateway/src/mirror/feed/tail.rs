@@ -46,6 +46,11 @@ use crate::{
 
 /// How often the upstream is asked for its revision.
 pub(crate) const HEARTBEAT: Duration = Duration::from_millis(500);
+/// How long the mirror may lag at first before it is listed again.
+///
+/// After a bulk load, an etcd that lags with a watch reads its history again for every part that it sends. That can
+/// take minutes, and meanwhile the upstream must answer all reads.
+pub(super) const BEHIND: Duration = Duration::from_secs(15);
 /// How long a stream may deliver no events while the upstream has a later revision than the mirror. After that, the
 /// stream counts as dead.
 ///
@@ -97,17 +102,9 @@ impl From<FeedError> for StreamEnd {
     }
 }
 
-/// The limits of the mirror's lag. Beyond them, it is listed again.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct LagLimits {
-    pub(super) time: Duration,
-    /// The limit for events that wait for a quiet prefix, in multiples of the first limit.
-    pub(super) backlog: u64,
-}
-
 /// Follows the upstream from the mirror's revision on, until the mirror must be listed again.
 ///
-/// The mirror begins to serve when it has reached `present`. After that, it may lag within `limits`.
+/// The mirror begins to serve when it has reached `present`. After that, it may lag for `behind_max`.
 pub(super) async fn follow(
     state: &Arc<MirrorState>,
     gateway_user: &mut GatewayUser,
@@ -115,7 +112,7 @@ pub(super) async fn follow(
     (mirror, file): (&mut Mirror, Option<&MirrorFile>),
     serving: &Arc<ServingMirror>,
     present: i64,
-    limits: LagLimits,
+    behind_max: Duration,
 ) -> FeedError {
     let ranges = mirror.reader().ranges().clone();
     let file_bytes = file.map_or(0, MirrorFile::size);
@@ -131,8 +128,9 @@ pub(super) async fn follow(
         due: Some((present, Instant::now() + PAST_MAX + list_time)),
         ranges,
         behind: None,
-        behind_max: limits.time + list_time,
-        backlog_bytes_max: backlog_bytes.saturating_mul(limits.backlog),
+        behind_max: behind_max + list_time,
+        // Both limits grow together, or the writes during one list could cause the next one.
+        backlog_bytes_max: backlog_bytes.saturating_mul(behind_max.as_secs() / BEHIND.as_secs()),
         last_event_at: Instant::now(),
         stall_timeout: STALL_MAX,
         denied: false,
