@@ -234,7 +234,10 @@ impl AuthStore {
         match known {
             Some(known) => known.perm_type = permission.perm_type,
             None => {
-                permissions.push(permission.clone());
+                // A slice would keep the whole buffer in which the raft entry arrived.
+                let (key, range_end) =
+                    (Bytes::copy_from_slice(&permission.key), Bytes::copy_from_slice(&permission.range_end));
+                permissions.push(Permission { perm_type: permission.perm_type, key, range_end });
                 go_sort::sort(permissions, |a, b| a.key < b.key);
             }
         }

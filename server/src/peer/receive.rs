@@ -177,8 +177,9 @@ impl SnapshotReceiver {
         drop(frames);
         writing.await.unwrap_or_else(|panic| resume_unwind(panic.into_panic()))?;
         tokio::fs::rename(&temporary.0, &path).await?;
+        let renamed = TemporaryFile(path);
         tokio::fs::File::open(&dir).await?.sync_all().await?;
-        Ok(TemporaryFile(path))
+        Ok(renamed)
     }
 
     /// Reads the received file.
