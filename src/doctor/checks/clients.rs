@@ -26,12 +26,15 @@ pub(super) fn mirror(facts: &Facts) -> Option<Finding> {
         is_on.then_some((endpoint, page, lag))
     });
     let (endpoint, page, lag) = mirrors.max_by(|a, b| a.2.total_cmp(&b.2))?;
-    let url = &endpoint.url;
+    let (url, upstream) = (&endpoint.url, endpoint.upstream());
     let evidence = match lag {
         f64::INFINITY => format!("{url} has no mirror now: the members answer every read"),
         lag if lag > LAG_SECONDS_MAX => {
             let revisions = page.sum("forebay_mirror_lag_revisions").unwrap_or(0.0);
             format!("{url} has been behind for {}, by {revisions:.0} revisions: reads wait", seconds(lag))
+        }
+        _ if upstream.iter().map(|(_, is_connected)| *is_connected).max() == Some(false) => {
+            format!("{url} reaches no member, so its mirror may be behind")
         }
         _ => return Some(pass("mirror", format!("{url} is up to date"))),
     };
