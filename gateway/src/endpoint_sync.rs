@@ -7,12 +7,13 @@ use forebay_proto::{
     etcdserverpb::{MemberListRequest, MemberListResponse},
 };
 use http::{HeaderName, uri::Scheme};
+use tokio::time::timeout;
 use tonic::Status;
 
 use crate::{
     config::EndpointSync,
     own_calls::gateway_client::GatewayClient,
-    upstream::{Address, Pool},
+    upstream::{Address, EndpointRank, Pool},
 };
 
 const MEMBER_LIST: &str = "/etcdserverpb.Cluster/MemberList";
@@ -22,26 +23,29 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 struct MemberAddresses {
     voters: Vec<Vec<Address>>,
     learners: Vec<Vec<Address>>,
+    voter_ids: Vec<u64>,
 }
 
 /// Follows the member list until the future is dropped. Returns early if the list must not be followed.
 pub(crate) async fn run(sync: EndpointSync, pool: &Pool, client: &GatewayClient) {
     let mut is_following = sync.is_explicit;
+    let mut requests = pool.sync_requests();
     pool.ready().await;
     if !is_following {
         // The decision needs to know which of the endpoints can be reached.
-        tokio::time::sleep(sync.interval).await;
+        let _ = timeout(sync.interval, requests.changed()).await;
     }
     let mut has_warned = false;
     loop {
         let health = pool.health();
         let used: Vec<Address> = health.iter().map(|(address, _)| address.clone()).collect();
+        let is_upstream = |rank| !matches!(rank, EndpointRank::Foreign | EndpointRank::Ourselves);
         let connected: Vec<Address> =
-            health.into_iter().filter_map(|(address, health)| health.map(|_| address)).collect();
+            health.into_iter().filter_map(|(address, health)| is_upstream(health?.rank).then_some(address)).collect();
         match current_members(sync, client, &used).await {
             // The list came over a connection that was made since. Nothing is known about its endpoint yet.
             Ok(_) if !is_following && connected.is_empty() => {}
-            Ok(MemberAddresses { voters, learners })
+            Ok(MemberAddresses { voters, learners, .. })
                 if !is_following && !are_members(&connected, &[&voters[..], &learners].concat()) =>
             {
                 tracing::info!(
@@ -50,13 +54,13 @@ pub(crate) async fn run(sync: EndpointSync, pool: &Pool, client: &GatewayClient)
                 );
                 return;
             }
-            Ok(MemberAddresses { voters, .. }) => {
+            Ok(MemberAddresses { voters, voter_ids, .. }) => {
                 is_following = true;
                 let mut wanted = if sync.is_explicit { voters.concat() } else { one_of_each(&used, &voters) };
                 let mut seen = HashSet::new();
                 wanted.retain(|address| seen.insert(address.to_string()));
                 if !wanted.is_empty() {
-                    pool.replace_endpoints(&wanted);
+                    pool.replace_endpoints(&wanted, &voter_ids);
                 }
             }
             // An outage is reported elsewhere. A refusal stays until an operator acts.
@@ -66,7 +70,7 @@ pub(crate) async fn run(sync: EndpointSync, pool: &Pool, client: &GatewayClient)
             ),
             Err(status) => tracing::debug!(%status, "cannot read the member list; keeping the current endpoints"),
         }
-        tokio::time::sleep(sync.interval).await;
+        let _ = timeout(sync.interval, requests.changed()).await;
     }
 }
 
@@ -106,7 +110,8 @@ async fn members(
         let members = listed.members.iter().filter(|member| member.is_learner == is_learner);
         members.map(|member| member.client_ur_ls.iter().filter_map(usable).collect()).collect()
     };
-    Ok(MemberAddresses { voters: addresses(false), learners: addresses(true) })
+    let voter_ids = listed.members.iter().filter(|member| !member.is_learner).map(|member| member.id).collect();
+    Ok(MemberAddresses { voters: addresses(false), learners: addresses(true), voter_ids })
 }
 
 /// Returns false for a new Unix socket, because its member may be on another machine. Also returns false for an address

@@ -97,6 +97,16 @@ impl Endpoint {
         if self.cluster.is_foreign(self.index) { EndpointRank::Foreign } else { self.health.load().rank }
     }
 
+    /// Returns true if the endpoint is connected, healthy and in the cluster that is used.
+    pub(super) fn is_good(&self) -> bool {
+        self.is_connected() && self.rank() == EndpointRank::Good
+    }
+
+    /// The member of the cluster to which the endpoint leads, or has led last.
+    pub(super) fn member_id(&self) -> Option<u64> {
+        Some(self.hidden_members.last_member_id()).filter(|id| *id != 0 && !self.cluster.is_foreign(self.index))
+    }
+
     /// Returns the rank, corrected by what `liveness` has found out since the last probe.
     pub(super) fn present_rank(&self) -> EndpointRank {
         self.liveness.rank(self.rank())

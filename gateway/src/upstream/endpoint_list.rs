@@ -12,12 +12,15 @@ use tokio::{
 };
 
 use super::{
-    Address, Connector, EndpointRank,
+    Address, Connector,
     config::PoolConfig,
     connections::{address_change::follow_addresses, keeper::keep_connected},
     endpoint::Endpoint,
     forward::unread_responses::UnreadResponses,
-    health::{cluster_check::ClusterCheck, stream_watchdog},
+    health::{
+        cluster_check::{ClusterCheck, Standing},
+        stream_watchdog,
+    },
 };
 use crate::metrics::Metrics;
 
@@ -71,7 +74,10 @@ impl EndpointList {
             keepers: Mutex::default(),
         };
         let mut keepers = endpoints.keepers.lock();
-        let list = addresses.into_iter().filter_map(|address| endpoints.add(&mut keepers, address)).collect();
+        let list = addresses
+            .into_iter()
+            .filter_map(|address| endpoints.add(&mut keepers, address, Standing::Voting))
+            .collect();
         endpoints.list.store(Arc::new(list));
         drop(keepers);
         endpoints
@@ -82,9 +88,9 @@ impl EndpointList {
         self.list.load()
     }
 
-    /// Replaces the endpoints by `wanted`. The old ones stay until a wanted one is connected, healthy and in the same
-    /// cluster, because a member list may contain addresses that this gateway cannot reach.
-    pub(super) fn replace(&self, wanted: &[Address]) {
+    /// Replaces the endpoints by `wanted`. A member list may contain addresses that this gateway cannot reach. So the
+    /// old endpoints stay until a wanted one is good, and that of one of the `voter_ids` until this voter's is.
+    pub(super) fn replace(&self, wanted: &[Address], voter_ids: &[u64]) {
         let mut keepers = self.keepers.lock();
         keepers.all.retain(|keeper| {
             let is_over = keeper.removed_at.is_some_and(|removed_at| removed_at.elapsed() > DRAIN_TIME);
@@ -93,20 +99,23 @@ impl EndpointList {
             }
             !is_over
         });
+        while keepers.tasks.try_join_next().is_some() {}
         let before = self.list.load_full();
         let mut list = Vec::clone(&before);
         for address in wanted.iter().filter(|address| before.iter().all(|known| known.address != **address)) {
-            if let Some(endpoint) = self.add(&mut keepers, address.clone()) {
+            if let Some(endpoint) = self.add(&mut keepers, address.clone(), Standing::Candidate) {
                 tracing::info!(endpoint = %address, "added an endpoint from the member list");
                 list.push(endpoint);
             }
         }
         let is_wanted = |endpoint: &Arc<Endpoint>| wanted.contains(&endpoint.address);
-        if list
-            .iter()
-            .any(|endpoint| is_wanted(endpoint) && endpoint.is_connected() && endpoint.rank() == EndpointRank::Good)
-        {
-            for gone in list.extract_if(.., |endpoint| !is_wanted(endpoint)) {
+        let good = list.iter().filter(|endpoint| is_wanted(endpoint) && endpoint.is_good());
+        let reached: Vec<Option<u64>> = good.map(|endpoint| endpoint.member_id()).collect();
+        let is_needed = |endpoint: &Endpoint| {
+            endpoint.member_id().is_some_and(|id| voter_ids.contains(&id) && !reached.contains(&Some(id)))
+        };
+        if !reached.is_empty() {
+            for gone in list.extract_if(.., |endpoint| !is_wanted(endpoint) && !is_needed(endpoint)) {
                 tracing::info!(endpoint = %gone.address, "removed an endpoint that is no longer in the member list");
                 self.cluster.retire(gone.index);
                 self.context.metrics.remove_endpoint(&gone.address.to_string());
@@ -120,11 +129,11 @@ impl EndpointList {
 
     /// Adds an endpoint and begins to connect to it. Returns `None` if the pool already has the maximum number of
     /// endpoints.
-    fn add(&self, keepers: &mut KeeperTasks, address: Address) -> Option<Arc<Endpoint>> {
+    fn add(&self, keepers: &mut KeeperTasks, address: Address, standing: Standing) -> Option<Arc<Endpoint>> {
         let is_free = |index: &usize| keepers.all.iter().all(|keeper| keeper.endpoint.index != *index);
         let index = (0..Address::MAX).find(is_free)?;
         let EndpointContext { config, connector, via, metrics, unread, changed } = &self.context;
-        self.cluster.admit(index);
+        self.cluster.admit(index, standing);
         let metrics = metrics.endpoint(&address.to_string());
         let (cluster, unread) = (Arc::clone(&self.cluster), Arc::clone(unread));
         let endpoint = Arc::new(Endpoint::new(index, address, metrics, cluster, unread, changed.clone()));

@@ -39,6 +39,8 @@ pub(super) struct PoolState {
     /// because clients compare such responses (status, hashes, snapshots) with each other.
     pub(super) chosen: AtomicUsize,
     pub(super) changed: watch::Sender<()>,
+    /// It has a receiver while the gateway follows the member list.
+    pub(super) sync_requests: watch::Sender<()>,
     pub(super) retry_budget: RetryBudget,
     /// See [`REPEATED_MAX`].
     pub(super) repeated_reads: Semaphore,
@@ -81,6 +83,7 @@ impl Pool {
             next: AtomicUsize::new(0),
             chosen: AtomicUsize::new(0),
             changed,
+            sync_requests: watch::Sender::new(()),
             retry_budget: RetryBudget::default(),
             repeated_reads: Semaphore::new(REPEATED_MAX),
             leader_transfer: LeaderTransfer::default(),
@@ -98,8 +101,13 @@ impl Pool {
     }
 
     /// Replaces the endpoints by those that the cluster's member list names, as soon as one of them can be reached.
-    pub(crate) fn replace_endpoints(&self, wanted: &[Address]) {
-        self.0.endpoints.replace(wanted);
+    pub(crate) fn replace_endpoints(&self, wanted: &[Address], voter_ids: &[u64]) {
+        self.0.endpoints.replace(wanted, voter_ids);
+    }
+
+    /// Returns a receiver that changes when the member list should be read at once.
+    pub(crate) fn sync_requests(&self) -> watch::Receiver<()> {
+        self.0.sync_requests.subscribe()
     }
 
     /// Returns the status of each reachable member from its last probe. If there is none, returns the status that the

@@ -2,12 +2,16 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use forebay_gateway::{Config, EndpointSync, upstream::EndpointRank};
-use forebay_proto::etcdserverpb::{Member, MemberListResponse, ResponseHeader};
+use forebay_gateway::{
+    Config, EndpointSync, Gateway,
+    upstream::{Address, EndpointHealth, EndpointRank},
+};
+use forebay_proto::etcdserverpb::{Member, MemberListResponse, MemberRemoveRequest, ResponseHeader};
 use prost::Message as _;
 use tokio::time::sleep;
 
 use crate::{
+    client::{call, request},
     fake::{FakeAction, FakeConnector, FakeMember},
     gateways::remote_gateway,
 };
@@ -90,4 +94,76 @@ async fn a_removed_member_does_not_outvote_a_restored_cluster() {
     }
     let ranks: Vec<_> = pool.health().into_iter().map(|(_, health)| health.map(|health| health.rank)).collect();
     assert_eq!(ranks, [Some(EndpointRank::Good)]);
+}
+
+/// A member of a cluster that answers each call with this list of IDs and URLs.
+fn member_with_list(cluster_id: u64, member_id: u64, list: &[(u64, &str)]) -> FakeMember {
+    let member = |&(id, url): &(u64, &str)| Member { id, client_ur_ls: vec![url.to_owned()], ..Member::default() };
+    let list = MemberListResponse { members: list.iter().map(member).collect(), ..MemberListResponse::default() };
+    let list = &*String::from_utf8(list.encode_to_vec()).expect("short fields are ASCII").leak();
+    let fake = FakeMember::new(member_id);
+    fake.set_status(|status| status.header = Some(ResponseHeader { cluster_id, member_id, ..Default::default() }));
+    for _ in 0..50 {
+        fake.then(FakeAction::Answer(list));
+    }
+    fake
+}
+
+/// Runs a gateway with default flags during `meanwhile`. Returns its endpoints with a leader afterwards.
+async fn good_endpoints(endpoints: &str, fakes: &[FakeMember], meanwhile: impl AsyncFnOnce(&Gateway)) -> Vec<String> {
+    let endpoint_sync = Some(EndpointSync { interval: INTERVAL, is_explicit: false });
+    let config = Config { endpoint_sync, ..Config::default() };
+    let (gateway, pool, _) = remote_gateway(&config, endpoints, 1, Arc::new(FakeConnector(fakes.to_vec())));
+    tokio::select! {
+        () = gateway.run(None) => panic!("the gateway's tasks have ended"),
+        () = meanwhile(&gateway) => {}
+    }
+    let good = |(address, health): (Address, Option<Arc<EndpointHealth>>)| {
+        (health?.rank == EndpointRank::Good).then(|| address.to_string())
+    };
+    pool.health().into_iter().filter_map(good).collect()
+}
+
+const THREE: [(u64, &str); 3] = [(1, "http://a:2379"), (2, "http://b:2379"), (3, "http://c:2379")];
+
+#[tokio::test(start_paused = true)]
+async fn advertised_urls_of_another_cluster_do_not_take_over() {
+    let fakes = [(7, 1), (8, 2), (8, 3)].map(|(cluster, member)| member_with_list(cluster, member, &THREE));
+    assert_eq!(good_endpoints("a", &fakes, async |_| sleep(4 * INTERVAL).await).await, [THREE[0].1]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_endpoint_of_another_cluster_does_not_stop_the_following() {
+    let list = [THREE[0], THREE[2]];
+    let fakes = [(7, 1), (8, 2), (7, 3)].map(|(cluster, member)| member_with_list(cluster, member, &list));
+    assert_eq!(good_endpoints("a,b", &fakes, async |_| sleep(4 * INTERVAL).await).await, list.map(|(_, url)| url));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_member_keeps_its_endpoint_until_its_advertised_url_works() {
+    let list = [THREE[0], (2, THREE[2].1)];
+    for (is_reachable, kept) in [(false, THREE[1].1), (true, THREE[2].1)] {
+        let fakes = [1, 2, 2].map(|member| member_with_list(7, member, &list));
+        fakes[1].set_up(false);
+        fakes[2].set_up(is_reachable);
+        let returns = async |_: &Gateway| {
+            sleep(INTERVAL + INTERVAL / 10).await;
+            fakes[1].set_up(true);
+            sleep(4 * INTERVAL).await;
+        };
+        assert_eq!(good_endpoints("a,b", &fakes, returns).await, [THREE[0].1, kept]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_gateway_finds_a_new_member_before_its_only_one_is_removed() {
+    let fakes = [1, 2].map(|member| member_with_list(7, member, &THREE[..2]));
+    let removes = async |gateway: &Gateway| {
+        sleep(INTERVAL / 5).await;
+        let removal = request("/etcdserverpb.Cluster/MemberRemove", MemberRemoveRequest { id: 1 }.encode_to_vec());
+        assert_eq!(call(&gateway.api(), removal).await.status().0, 0);
+        fakes[0].set_up(false);
+        sleep(INTERVAL).await;
+    };
+    assert_eq!(good_endpoints("a", &fakes, removes).await, [THREE[1].1]);
 }

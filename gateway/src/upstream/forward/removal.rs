@@ -74,6 +74,7 @@ impl PoolState {
     /// Prepares a `MemberRemove`. Members are asked in the caller's name, so this works with auth enabled.
     pub(crate) async fn prepare_removal(&self, message: &[u8], caller: &CallerIdentity) {
         let Ok(MemberRemoveRequest { id }) = MemberRemoveRequest::decode(message) else { return };
+        self.find_another_member(id).await;
         let endpoints = self.endpoints.load().to_vec();
         let statuses = endpoints.iter().map(|endpoint| async move {
             let status: StatusResponse = ask(endpoint, STATUS, &StatusRequest {}, caller).await?;
@@ -90,6 +91,15 @@ impl PoolState {
             self.leader_transfer.run(endpoint, successor_id, caller).await;
         } else {
             sleep(DRAIN_TIME).await;
+        }
+    }
+
+    /// Follows the member list at once if only the leaving member is known. Afterwards, nobody could be asked for it.
+    async fn find_another_member(&self, leaving_id: u64) {
+        let is_another = |endpoint: &Arc<Endpoint>| endpoint.is_good() && endpoint.member_id() != Some(leaving_id);
+        let knows_another = |(): &()| self.endpoints.load().iter().any(is_another);
+        if !knows_another(&()) && self.sync_requests.send(()).is_ok() {
+            let _ = timeout(CALL_MAX, self.changed.subscribe().wait_for(knows_another)).await;
         }
     }
 }

@@ -7,11 +7,13 @@
 //! The last ID of an endpoint still counts while the endpoint cannot be reached. So an outage does not give another
 //! cluster the majority. If a cluster is restored with a new ID, the gateway follows as its members return.
 //!
+//! An endpoint from the member list votes only after it has been in the cluster that is used. A member may advertise an
+//! address, such as localhost, at which this gateway finds another cluster.
+//!
 //! At the start, the first endpoint that answers waits a moment for the others. Otherwise the fastest cluster would get
 //! the first writes, and would win a tie.
 
 use std::{
-    collections::BTreeSet,
     sync::{
         OnceLock,
         atomic::{AtomicU64, Ordering},
@@ -28,6 +30,16 @@ use tokio::{
 /// Maximum time that the first endpoint that answers waits for the others.
 const START_WAIT_MAX: Duration = Duration::from_millis(300);
 
+/// Whether the cluster ID of an endpoint counts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Standing {
+    Voting,
+    /// It comes from the member list, and has not yet been in the cluster that is used.
+    Candidate,
+    /// It has left the list, but may still be probed.
+    Retired,
+}
+
 /// The cluster IDs that the endpoints have reported.
 #[derive(Debug)]
 pub(crate) struct ClusterCheck {
@@ -35,8 +47,8 @@ pub(crate) struct ClusterCheck {
     reported: Box<[AtomicU64]>,
     /// ID of the cluster that is used; 0 until an endpoint has reported an ID.
     ours: AtomicU64,
-    /// The endpoints that have left the list, but may still be probed. The lock also serializes decisions.
-    retired: Mutex<BTreeSet<usize>>,
+    /// The standing of each endpoint, by index. The lock also serializes decisions.
+    standings: Mutex<Vec<Standing>>,
     /// Number of endpoints that the gateway was started with.
     configured: usize,
     /// Set when so many endpoints have answered that the others cannot change the first decision.
@@ -51,7 +63,7 @@ impl ClusterCheck {
         ClusterCheck {
             reported: (0..capacity).map(|_| AtomicU64::new(0)).collect(),
             ours: AtomicU64::new(0),
-            retired: Mutex::default(),
+            standings: Mutex::new(vec![Standing::Voting; capacity]),
             configured,
             has_enough_reports: watch::Sender::new(false),
             start_deadline: OnceLock::new(),
@@ -73,14 +85,14 @@ impl ClusterCheck {
 
     /// Takes the vote from an endpoint that has left the list.
     pub(crate) fn retire(&self, endpoint: usize) {
-        let mut retired = self.retired.lock();
-        retired.insert(endpoint);
+        let mut standings = self.standings.lock();
+        standings[endpoint] = Standing::Retired;
         self.reported[endpoint].store(0, Ordering::Relaxed);
     }
 
-    /// Lets a new endpoint vote, also if a former one had its index.
-    pub(crate) fn admit(&self, endpoint: usize) {
-        self.retired.lock().remove(&endpoint);
+    /// Records a new endpoint. A former one may have had its index.
+    pub(crate) fn admit(&self, endpoint: usize, standing: Standing) {
+        self.standings.lock()[endpoint] = standing;
     }
 
     /// Records the cluster ID that an endpoint has reported, and decides again which cluster is used.
@@ -88,15 +100,23 @@ impl ClusterCheck {
         if id == 0 || self.reported[endpoint].load(Ordering::Relaxed) == id {
             return;
         }
-        let retired = self.retired.lock();
-        if retired.contains(&endpoint) {
+        let mut standings = self.standings.lock();
+        if standings[endpoint] == Standing::Retired {
             return;
         }
         self.reported[endpoint].store(id, Ordering::Relaxed);
-        let reported: Vec<u64> = self.reported.iter().map(|reported| reported.load(Ordering::Relaxed)).collect();
+        let present = self.ours.load(Ordering::Relaxed);
+        let vote = |(reported, standing): (&AtomicU64, &mut Standing)| {
+            let id = reported.load(Ordering::Relaxed);
+            if *standing == Standing::Candidate && id != 0 && [0, id].contains(&present) {
+                *standing = Standing::Voting;
+            }
+            if *standing == Standing::Voting { id } else { 0 }
+        };
+        let reported: Vec<u64> = self.reported.iter().zip(standings.iter_mut()).map(vote).collect();
         let deadline = *self.start_deadline.get_or_init(|| Instant::now() + START_WAIT_MAX);
         let is_in_use = *self.has_enough_reports.borrow() || Instant::now() >= deadline;
-        let before = if is_in_use { self.ours.load(Ordering::Relaxed) } else { 0 };
+        let before = if is_in_use { present } else { 0 };
         let ours = decide(before, &reported);
         self.ours.store(ours, Ordering::Relaxed);
         let answered = reported.iter().filter(|id| **id != 0).count();
@@ -163,6 +183,20 @@ mod tests {
         of_two.first_decision().await;
         of_two.record(0, 5);
         assert_eq!((began.elapsed(), of_two.is_foreign(0), of_two.is_foreign(1)), (START_WAIT_MAX, true, false));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn endpoints_from_the_member_list_vote_only_after_they_were_in_the_cluster() {
+        let check = ClusterCheck::new(1, 3);
+        check.record(0, 5);
+        (1..3).for_each(|endpoint| check.admit(endpoint, Standing::Candidate));
+        let foreign_after = |id| {
+            (1..3).for_each(|endpoint| check.record(endpoint, id));
+            [0, 1, 2].map(|endpoint| check.is_foreign(endpoint))
+        };
+        assert_eq!(foreign_after(6), [false, true, true]);
+        assert_eq!(foreign_after(5), [false; 3]);
+        assert_eq!(foreign_after(7), [true, false, false], "the cluster was restored");
     }
 
     #[test]

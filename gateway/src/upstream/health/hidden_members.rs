@@ -37,6 +37,11 @@ impl HiddenMembers {
         *self.leader_confirmed_at.lock() = None;
     }
 
+    /// The member that has answered last, also while the endpoint is down; 0 if none has.
+    pub(crate) fn last_member_id(&self) -> u64 {
+        self.last_member_id.load(Ordering::Relaxed)
+    }
+
     pub(crate) fn are_several(&self) -> bool {
         self.are_several.load(Ordering::Relaxed)
     }
