@@ -181,8 +181,8 @@ pub struct Accounts {
     shares: HashMap<u64, Share>,
     /// The demand by [`Rule::key`] since the last [`Accounts::take_demand`].
     demand: HashMap<u64, RateDemand>,
-    /// Number of charges since idle accounts were dropped.
-    charges: usize,
+    /// Number of charges until idle accounts are dropped.
+    next_sweep: usize,
 }
 
 /// The use of a flow's limits.
@@ -250,7 +250,16 @@ impl Accounts {
         }
         let shadow = class.shadow.map(|rule| {
             let flow = policy.flow(rule, request);
-            (rule, flow, self.required_wait(&demand, rule, policy.rule(rule), flow))
+            let verdict = match self.required_wait(&demand, rule, policy.rule(rule), flow) {
+                // No rate refuses a watcher.
+                Err(LimitRefusal { limit: Limit::Requests | Limit::Load, retry_after: Some(wait), .. })
+                    if request.creates_watch() =>
+                {
+                    Ok(wait)
+                }
+                verdict => verdict,
+            };
+            (rule, flow, verdict)
         });
         let refused_by_shadow = shadow.as_ref().and_then(|(_, _, verdict)| verdict.as_ref().err().copied());
         if verdict.is_err() {
@@ -262,10 +271,17 @@ impl Accounts {
         let verdict = match verdict {
             Err(refusal) => ChargeDecision::Refuse(refusal),
             Ok(wait) => {
-                let accounts = self.take(&demand, rule, flow);
-                // A request that the shadow rule would have refused is not charged at its accounts.
+                let accounts = self.take(&demand, rule, flow, true);
                 let shadow = match shadow {
-                    Some((rule, flow, Ok(_))) => self.take(&demand, policy.rule(rule), flow),
+                    // Watchers may wait for an hour. Here they do not, so their reservations would pile up as a debt.
+                    Some((rule, flow, Ok(wait))) => {
+                        self.take(&demand, policy.rule(rule), flow, wait.is_zero() || !request.creates_watch())
+                    }
+                    Some((rule, _, Err(LimitRefusal { retry_after: None, .. }))) => {
+                        self.spend_at(now, policy, rule, request, request.bytes);
+                        [None; 2]
+                    }
+                    // A request that the shadow rule would have refused is not charged at its accounts.
                     _ => [None; 2],
                 };
                 let Cost { load, is_worst_case, .. } = *cost;
@@ -321,8 +337,29 @@ impl Accounts {
 
     /// Charges load without a request to a flow, but not to the rule's total. Returns the time until the flow may have
     /// more load; `None` if its load is not limited.
-    pub fn spend(&mut self, now: Instant, policy: &Policy, rule: RuleId, flow: u64, load: u64) -> Option<Duration> {
-        let rule = policy.rule(rule);
+    pub fn spend(
+        &mut self,
+        now: Instant,
+        policy: &Policy,
+        class: &RequestClass,
+        request: &Request<'_>,
+        load: u64,
+    ) -> Option<Duration> {
+        if let Some(shadow) = class.shadow {
+            self.spend_at(now, policy, shadow, request, load);
+        }
+        self.spend_at(now, policy, class.rule, request, load)
+    }
+
+    fn spend_at(
+        &mut self,
+        now: Instant,
+        policy: &Policy,
+        rule: RuleId,
+        request: &Request<'_>,
+        load: u64,
+    ) -> Option<Duration> {
+        let (rule, flow) = (policy.rule(rule), policy.flow(rule, request));
         self.record_demand(rule, 0, load);
         let rate_limit = rule.limits.load_limit(self.share(rule))?;
         let key = (rule.key, self.account_of(rule, flow));
@@ -390,18 +427,18 @@ impl Accounts {
         }
     }
 
-    /// Charges the flow's account and the rule's total.
-    fn take(&mut self, demand: &ChargeRequest<'_>, rule: &Rule, flow: u64) -> ChargedAccounts {
+    /// Charges the flow's account and the rule's total. Without `rates`, the request only occupies its slot.
+    fn take(&mut self, demand: &ChargeRequest<'_>, rule: &Rule, flow: u64, rates: bool) -> ChargedAccounts {
         let own = (!rule.limits.is_empty()).then(|| (rule.key, self.account_of(rule, flow)));
         let total = (!rule.total.is_empty()).then_some((rule.key, TOTAL));
         let share = self.share(rule);
         for (key, limits) in [(own, &rule.limits), (total, &rule.total)] {
             let Some(key) = key else { continue };
             let account = self.accounts.entry(key).or_insert_with(|| Account::new(demand.now));
-            if let Some(rate_limit) = limits.requests_limit(share) {
+            if let Some(rate_limit) = limits.requests_limit(share).filter(|_| rates) {
                 account.requests.take(demand.now, rate_limit, 1);
             }
-            if let Some(rate_limit) = limits.load_limit(share) {
+            if let Some(rate_limit) = limits.load_limit(share).filter(|_| rates) {
                 account.load.take(demand.now, rate_limit, demand.cost.load);
             }
             account.worst_cases += u32::from(demand.cost.is_worst_case);
@@ -430,14 +467,14 @@ impl Accounts {
         if has_room && flow > SHARED { flow } else { SHARED }
     }
 
-    /// Drops idle accounts, because a new account would be equal. It runs once for as many charges as there are
-    /// accounts.
+    /// Drops idle accounts, because a new account would be equal. It runs once for as many charges as accounts
+    /// were left the last time.
     fn sweep(&mut self, now: Instant) {
-        self.charges += 1;
-        if self.charges >= self.accounts.len().max(1024) {
+        if self.next_sweep == 0 {
             self.accounts.retain(|_, account| !account.is_idle(now));
-            self.charges = 0;
+            self.next_sweep = self.accounts.len().max(1024);
         }
+        self.next_sweep -= 1;
     }
 }
 

@@ -55,9 +55,8 @@ impl AdmissionState {
 
     /// Charges a refused request for its size. Returns how long the refusal must be delayed.
     pub(super) fn spend(&self, admitted: &AdmittedRequest) -> Duration {
-        let (policy, rule, request) = (&admitted.policy.policy, admitted.class.rule, admitted.request());
-        let flow = policy.flow(rule, &request);
-        self.accounts.lock().spend(now(), policy, rule, flow, request.bytes).unwrap_or_default()
+        let (policy, request) = (&admitted.policy.policy, admitted.request());
+        self.accounts.lock().spend(now(), policy, &admitted.class, &request, request.bytes).unwrap_or_default()
     }
 }
 

@@ -15,6 +15,7 @@ mod guard_value;
 mod guarded_writes;
 mod object_quotas;
 mod object_sizes;
+mod shadow_objects;
 mod stored_objects;
 mod superseded;
 pub(super) mod upstream_quotas;
@@ -55,7 +56,7 @@ static WARNINGS: LazyLock<DefaultDirectRateLimiter> =
 
 /// Enforces the quotas of the active policy.
 pub(crate) struct QuotaLayer<S> {
-    inner: S,
+    inner: Arc<S>,
     admission: Admission,
     mirror_view: Option<MirrorView>,
     /// Tasks that end with the layer.
@@ -70,7 +71,7 @@ impl<S> QuotaLayer<S> {
             admission.0.byte_counts.watch(mirror_view);
         }
         _tasks.spawn(admission.clone().keep_counting());
-        QuotaLayer { inner, admission, mirror_view, _tasks }
+        QuotaLayer { inner: Arc::new(inner), admission, mirror_view, _tasks }
     }
 
     fn caller(&self, admitted: &Arc<AdmittedRequest>, call: &Call) -> QuotaCaller<'_, S> {

@@ -128,9 +128,8 @@ fn history_limiter(admission: &Admission, admitted: &Arc<AdmittedRequest>) -> Hi
         // A stream can outlive a policy, so the active one is used.
         let policy = &shared.active_policy.load().policy;
         let request = Request::new(&admitted.client, admitted.rpc);
-        let rule = policy.classify(&request, &admitted.cost).rule;
-        let flow = policy.flow(rule, &request);
-        shared.accounts.lock().spend(now(), policy, rule, flow, load)
+        let class = policy.classify(&request, &admitted.cost);
+        shared.accounts.lock().spend(now(), policy, &class, &request, load)
     }))
 }
 

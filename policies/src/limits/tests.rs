@@ -50,6 +50,10 @@ impl Limiter {
         Limiter { policy: policy(rule), accounts: Accounts::new() }
     }
 
+    fn shadowed(rule: &str) -> Limiter {
+        Limiter { policy: policy(rule).shadowed(), accounts: Accounts::new() }
+    }
+
     fn ask(&mut self, now: Instant, request: &Request<'_>, load: u64, wait_max: Duration) -> Charge {
         let cost = Cost { objects: 1, load, units: 125, seats: 1, is_worst_case: false };
         let class = self.policy.classify(request, &cost);
@@ -272,9 +276,7 @@ fn a_refused_request_is_charged_nowhere() {
 
 #[test]
 fn a_rule_in_shadow_mode_says_what_it_would_do_and_does_nothing() {
-    let (now, mut policy) = (start(), policy("limits: {requests: 1/s}, onLimit: Reject"));
-    policy.rules.iter_mut().filter(|rule| rule.name == "all").for_each(|rule| rule.mode = crate::Mode::Shadow);
-    let mut limiter = Limiter { policy, accounts: Accounts::new() };
+    let (now, mut limiter) = (start(), Limiter::shadowed("limits: {requests: 1/s}, onLimit: Reject"));
     let client = user("a");
     let request = Request::new(&client, Rpc::Range);
     let shadows: Vec<bool> = (0..3)
@@ -285,6 +287,38 @@ fn a_rule_in_shadow_mode_says_what_it_would_do_and_does_nothing() {
         })
         .collect();
     assert_eq!(shadows, [false, true, true]);
+}
+
+#[test]
+fn watchers_in_shadow_mode_count_only_for_watches_and_leave_no_debt() {
+    for on_limit in ["Queue", "Reject"] {
+        let rule = format!("limits: {{requests: 10/s, watches: 500}}, onLimit: {on_limit}");
+        let (now, mut limiter) = (start(), Limiter::shadowed(&rule));
+        let (client, keys) = (user("a"), key("/a/b"));
+        let watch = Request { keys: &keys, ..Request::new(&client, Rpc::Watch) };
+        let hour = Duration::from_secs(3600);
+        let refused: Vec<Limit> =
+            (0..600).filter_map(|_| Some(limiter.ask(now, &watch, 1, hour).shadow?.limit)).collect();
+        assert_eq!(refused, [Limit::Watches; 100]);
+        limiter.policy = policy(&rule);
+        assert_eq!(limiter.get(now + Duration::from_millis(100), "a", PATIENT), Ok(Duration::ZERO));
+    }
+}
+
+#[test]
+fn a_rule_in_shadow_mode_is_charged_for_history_and_oversized_requests() {
+    let (now, client) = (start(), user("a"));
+    let small = Request::new(&client, Rpc::Put);
+    for is_history in [true, false] {
+        let mut limiter = Limiter::shadowed("limits: {load: 1MB/s, requestBytes: 1kB}, onLimit: Reject");
+        if is_history {
+            let class = limiter.policy.classify(&small, &Cost::predict(&small, None));
+            assert_eq!(limiter.accounts.spend(now, &limiter.policy, &class, &small, 1 << 20), None);
+        } else {
+            limiter.ask(now, &Request { bytes: 1 << 20, ..small }, 1, PATIENT);
+        }
+        assert_eq!(limiter.ask(now, &small, 1, PATIENT).shadow.map(|refusal| refusal.limit), Some(Limit::Load));
+    }
 }
 
 #[test]
@@ -322,6 +356,15 @@ fn made_up_names_share_an_account_when_there_are_too_many() {
 }
 
 #[test]
+fn the_accounts_of_clients_that_come_only_once_are_dropped() {
+    let (began, mut limiter) = (start(), Limiter::new("limits: {requests: 1/s}, onLimit: Reject"));
+    for millis in 0..10_000 {
+        assert!(limiter.get(began + Duration::from_millis(millis), &format!("n{millis}"), PATIENT).is_ok());
+    }
+    assert!(limiter.accounts.accounts.len() < 2_100, "{}", limiter.accounts.accounts.len());
+}
+
+#[test]
 fn a_rule_of_the_cluster_is_held_to_this_gateways_share() {
     let text = "apiVersion: forebay.dev/v1alpha1\nkind: TrafficPolicy\nspec:\n  flowRules:\n    \
                 - {name: r, matchingPrecedence: 1, mode: Enforce, match: {}, priorityLevel: catch-all, scope: Cluster, \
@@ -355,13 +398,13 @@ fn load_without_a_request_is_charged_and_delays_the_flow() {
     let (now, mut limiter) = (start(), Limiter::new("limits: {load: 100/s, loadBurst: 200}"));
     let client = user("a");
     let request = Request::new(&client, Rpc::Watch);
-    let rule = limiter.policy.classify(&request, &Cost::default()).rule;
-    let flow = limiter.policy.flow(rule, &request);
-    let mut spend = |now, load| limiter.accounts.spend(now, &limiter.policy, rule, flow, load).unwrap().as_millis();
+    let class = limiter.policy.classify(&request, &Cost::default());
+    let mut spend =
+        |now, load| limiter.accounts.spend(now, &limiter.policy, &class, &request, load).unwrap().as_millis();
     assert_eq!((spend(now, 0), spend(now, 150)), (0, 0));
     assert_eq!(spend(now, 150), 1010, "until there is one again");
     assert_eq!(spend(now + Duration::from_secs(2), 0), 0);
     assert_eq!(limiter.get(now, "b", Duration::ZERO), Ok(Duration::ZERO), "others have their own");
     let mut limiter = Limiter::new("limits: {requests: 1/s}");
-    assert_eq!(limiter.accounts.spend(now, &limiter.policy, rule, flow, u64::MAX), None);
+    assert_eq!(limiter.accounts.spend(now, &limiter.policy, &class, &request, u64::MAX), None);
 }

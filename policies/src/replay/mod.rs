@@ -227,8 +227,7 @@ impl<'r> Replay<'r> {
             _ if refusal.awaits_settlement && now < until && self.enqueue(arrival) => {}
             (_, after) => {
                 if after.is_none() {
-                    let flow = self.policy.flow(class.rule, &request);
-                    self.accounts.spend(instant, self.policy, class.rule, flow, request.bytes);
+                    self.accounts.spend(instant, self.policy, &class, &request, request.bytes);
                 }
                 self.treatments[index].refusal = Some(PredictedRefusal::by_rule(refusal));
             }

@@ -47,6 +47,8 @@ pub(super) struct ObjectBudget {
     /// Locked while the upstream counts, so that writes which arrive together share one count.
     pub(super) anonymous_count: tokio::sync::Mutex<()>,
     pub(super) count_with_token: tokio::sync::Mutex<()>,
+    /// Locked while a task counts for a quota in Shadow mode.
+    pub(super) shadow_count: Arc<tokio::sync::Mutex<()>>,
     /// The guard's state. A guarded write that must run alone locks it while it is under way.
     pub(super) guard_state: tokio::sync::Mutex<GuardState>,
     /// Locked for reading by each guarded write that is under way beside others.
@@ -135,6 +137,7 @@ impl ObjectBudget {
             uncounted: AtomicU64::new(0),
             anonymous_count: tokio::sync::Mutex::default(),
             count_with_token: tokio::sync::Mutex::default(),
+            shadow_count: Arc::default(),
             guard_state: tokio::sync::Mutex::default(),
             concurrent_writes: tokio::sync::RwLock::default(),
         }
@@ -195,14 +198,17 @@ impl ObjectBudget {
         self.uncounted.load(Ordering::Relaxed)
     }
 
+    /// Adds objects to the last count, and returns the number before them.
+    pub(super) fn add_created(&self, created: u64) -> u64 {
+        self.count.lock().as_mut().map_or(0, |(objects, _)| std::mem::replace(objects, *objects + created))
+    }
+
     /// Records keys that are being sent. Until the next count, they are considered to be created.
     pub(super) fn add_pending(self: &Arc<ObjectBudget>, keys: usize) -> PendingObjects {
         let keys = keys as u64;
         self.pending.fetch_add(keys, Ordering::Relaxed);
         self.uncounted.fetch_add(keys, Ordering::Relaxed);
-        if let Some((objects, _)) = &mut *self.count.lock() {
-            *objects += keys;
-        }
+        self.add_created(keys);
         PendingObjects { budget: Arc::clone(self), keys }
     }
 }

@@ -22,7 +22,7 @@ use tokio::time::{self, Instant};
 
 use super::{
     QuotaLayer, SHADOW_MAX,
-    budget::{CountedBudget, ObjectBudget},
+    budget::ObjectBudget,
     counting::{EarlyAnswer, QuotaCaller, in_time},
     guard::LATEST,
     guarded_writes::send_as_update,
@@ -50,7 +50,7 @@ pub(super) struct BudgetDemand<'a> {
 
 impl BudgetDemand<'_> {
     /// Returns true if the write fits even if other clients write at the same time.
-    fn is_far_from_limit(&self, objects: u64) -> bool {
+    pub(super) fn is_far_from_limit(&self, objects: u64) -> bool {
         let (limit, keys) = (self.budget.limit, self.keys.len() as u64);
         let by_all_gateways = GATEWAYS_MAX * (self.budget.uncounted() + keys);
         objects + (keys + MARGIN.max(limit / 10)).max(by_all_gateways) <= limit
@@ -117,25 +117,4 @@ impl<S: Handler> QuotaLayer<S> {
         }
         self.send_with_guards(near, upstream, call, until).await
     }
-
-    /// Counts a write that a quota in Shadow mode would refuse. If the upstream cannot count the objects, the write is
-    /// not counted.
-    async fn count_shadowed(&self, upstream: &QuotaCaller<'_, S>, demand: &BudgetDemand<'_>) {
-        let Ok(objects) = upstream.counted(&demand.budget).await else { return };
-        if demand.is_far_from_limit(objects) || is_kubernetes_update(&upstream.admitted) {
-            return;
-        }
-        let Ok(found) = upstream.read_states(&[(&demand.budget, &demand.keys)]).await else { return };
-        let [CountedBudget { guarded_count, existing }] = found[..] else { return };
-        let (created, limit) = (demand.keys.len() as u64 - existing, demand.budget.limit);
-        demand.budget.count(guarded_count.objects);
-        if created > 0 && guarded_count.objects + created > limit {
-            self.count_shadow(demand.quota);
-        }
-    }
-}
-
-/// Returns true for a txn that puts its key only if that exists.
-fn is_kubernetes_update(admitted: &AdmittedRequest) -> bool {
-    admitted.txn().is_some_and(|txn| matches!(KubernetesWrite::of(&txn), Some(KubernetesWrite::Update { .. })))
 }

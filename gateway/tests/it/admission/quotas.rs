@@ -46,6 +46,11 @@ struct Keys {
     deleted: Vec<(Bytes, std::ops::Range<i64>)>,
     /// The number of reads and writes that were denied.
     denied: usize,
+    /// If set, calls without a token may not count either.
+    denies_all_counts: bool,
+    /// The number of counts of the whole quota, and the additional time that each takes.
+    counts: usize,
+    count_time: Duration,
     /// If set, calls take random times, so they overtake each other.
     jitter: Option<StdRng>,
     /// If set, a txn may have at most this many operations in its first branch.
@@ -183,13 +188,18 @@ impl Service for TxnStore {
             if request.headers().get("token").is_some_and(|token| token == HANGS) {
                 std::future::pending::<()>().await;
             }
-            let has_token = request.headers().contains_key("token");
+            let is_restricted = request.headers().contains_key("token") || store.0.lock().denies_all_counts;
             let message = Reader::new(request.into_body()).next().await.unwrap();
             // A user may use single keys under the quota. It may neither count them all nor use the guard.
             let names = |text: &[u8]| message.windows(text.len()).any(|part| part == text);
-            if has_token && (names(b"/q0") || names(b"forebay/")) {
+            if is_restricted && (names(b"/q0") || names(b"forebay/")) {
                 store.0.lock().denied += 1;
                 return grpc::refuse(Error::PermissionDenied.into());
+            }
+            if names(b"/q0") {
+                store.0.lock().counts += 1;
+                let count_time = store.0.lock().count_time;
+                time::sleep(count_time).await;
             }
             time::sleep(store.delay()).await;
             let response = store.answer(&path, message);
@@ -229,6 +239,43 @@ async fn kubernetes(gateway: &Gateway, key: &str, mod_revision: i64) -> CallResu
         failure: Vec::new(),
     };
     call(&gateway.api(), request(TXN, txn.encode_to_vec())).await
+}
+
+async fn shadow_refusals(gateway: &Gateway) -> serde_json::Value {
+    let page = page(gateway, "quota").await.collect().await.unwrap().to_bytes();
+    serde_json::from_slice::<serde_json::Value>(&page).unwrap()["quotas"][0]["shadowRefused"].take()
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_large_budget_in_shadow_mode_is_not_counted_for_each_write() {
+    let store = TxnStore::default();
+    for number in 0..30_000 {
+        store.0.lock().put(&put_of(&format!("/q/{number}")), 1);
+    }
+    store.0.lock().count_time = Duration::from_millis(150);
+    let gateway = gateway(&store, objects(30_005, "").shadowed());
+    assert_eq!(put(&gateway, "/q/first").await.status().0, 0);
+    time::sleep(Duration::from_millis(100)).await;
+    for key in (0..10).flat_map(|number| [format!("/q/new/{number}"), format!("/q/{number}")]) {
+        assert_eq!(put(&gateway, &key).await.status().0, 0);
+    }
+    assert_eq!(store.0.lock().counts, 1);
+    assert_eq!(shadow_refusals(&gateway).await, 6, "four more creates fit, and updates always do");
+}
+
+#[tokio::test(start_paused = true)]
+async fn shadow_mode_counts_the_writes_beyond_a_small_budget_and_those_that_lack_a_permission() {
+    let gateway = gateway(&TxnStore::default(), objects(2, "").shadowed());
+    for key in ["/q/a", "/q/b", "/q/a", "/q/c"] {
+        assert_eq!(put(&gateway, key).await.status().0, 0);
+    }
+    assert_eq!(shadow_refusals(&gateway).await, 1);
+
+    let store = TxnStore::default();
+    store.0.lock().denies_all_counts = true;
+    let gateway = self::gateway(&store, objects(2, "").shadowed());
+    assert_eq!(put(&gateway, "/q/a").await.status().0, 0);
+    assert_eq!(shadow_refusals(&gateway).await, 1);
 }
 
 #[tokio::test(start_paused = true)]
