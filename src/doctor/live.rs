@@ -37,8 +37,6 @@ pub const PATH: &str = "/forebay/v1/doctor";
 
 /// How long findings are reused. Probes may come every second from many places.
 const REUSED: Duration = Duration::from_secs(5);
-/// How long health pages show findings. A page that is seldom asked for would show problems that are long over.
-const SHOWN_MAX: Duration = Duration::from_secs(120);
 /// How long the page waits for new findings before it shows old ones.
 const RENEWAL_WAIT: Duration = Duration::from_millis(2500);
 const TIMEOUT: Duration = Duration::from_secs(3);
@@ -82,7 +80,7 @@ impl LiveDoctor {
             let doctor = self.clone();
             tokio::spawn(async move { doctor.renew().await });
         }
-        self.younger_than(SHOWN_MAX).unwrap_or_default()
+        self.younger_than(Duration::MAX).unwrap_or_default()
     }
 
     fn younger_than(&self, age: Duration) -> Option<Arc<[Finding]>> {
