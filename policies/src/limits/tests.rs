@@ -310,7 +310,7 @@ fn a_rule_in_shadow_mode_is_charged_for_history_and_oversized_requests() {
     let (now, client) = (start(), user("a"));
     let small = Request::new(&client, Rpc::Put);
     for is_history in [true, false] {
-        let mut limiter = Limiter::shadowed("limits: {load: 1MB/s, requestBytes: 1kB}, onLimit: Reject");
+        let mut limiter = Limiter::shadowed("limits: {load: 1M/s, requestBytes: 1k}, onLimit: Reject");
         if is_history {
             let class = limiter.policy.classify(&small, &Cost::predict(&small, None));
             assert_eq!(limiter.accounts.spend(now, &limiter.policy, &class, &small, 1 << 20), None);

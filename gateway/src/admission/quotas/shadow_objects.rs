@@ -7,8 +7,10 @@ use std::{sync::Arc, time::Duration};
 
 use forebay_edge::grpc;
 use forebay_policies::quota::KubernetesWrite;
-use futures::FutureExt as _;
-use tokio::time::{self, Instant};
+use tokio::{
+    task::JoinHandle,
+    time::{self, Instant},
+};
 use tonic::Code;
 
 use super::{
@@ -32,8 +34,11 @@ impl<S: Handler> QuotaLayer<S> {
     pub(super) async fn count_shadowed(&self, upstream: &QuotaCaller<'_, S>, demand: &BudgetDemand<'_>) {
         let is_refused = match self.would_exceed(upstream, demand).await {
             Ok(exceeds) => exceeds,
-            // An enforced quota passes this denial on to the client.
-            Err(ReadFailure::Status(status)) => grpc::code(&status) == Some(Code::PermissionDenied),
+            // An enforced quota passes a denial on. A client without access to its own keys fails in any mode.
+            Err(ReadFailure::Status(status)) => {
+                grpc::code(&status) == Some(Code::PermissionDenied)
+                    && upstream.count_existing(&demand.keys, LATEST).await.is_ok()
+            }
             Err(ReadFailure::Call(_)) => false,
         };
         if is_refused {
@@ -47,10 +52,14 @@ impl<S: Handler> QuotaLayer<S> {
         demand: &BudgetDemand<'_>,
     ) -> Result<bool, ReadFailure> {
         let BudgetDemand { budget, keys, .. } = demand;
-        let recount = self.recount_shadowed(upstream, budget);
         match budget.known() {
-            Some(objects) if objects > SMALL_BUDGET_MAX => drop(recount.now_or_never()),
-            _ => recount.await?,
+            Some(..=SMALL_BUDGET_MAX) => drop(upstream.counted(budget).await?),
+            Some(_) => drop(self.spawn_count(upstream, budget)),
+            None => {
+                if let Some(first_count) = self.spawn_count(upstream, budget) {
+                    first_count.await.unwrap_or(Ok(()))?;
+                }
+            }
         }
         let Some(objects) = budget.known() else { return Ok(false) };
         if demand.is_far_from_limit(objects) || is_kubernetes_update(&upstream.admitted) {
@@ -68,27 +77,26 @@ impl<S: Handler> QuotaLayer<S> {
         Ok(created > 0 && objects + created > budget.limit)
     }
 
-    /// Counts a budget if its count is old. The count goes on in a task if this future is dropped, because the upstream
-    /// would go on, too, and the next write would start another one.
-    async fn recount_shadowed(
+    /// Starts to count a budget, unless its count is recent or under way. A task does this, because the upstream goes on
+    /// counting after a write has stopped waiting, and the next write would start another count.
+    fn spawn_count(
         &self,
         upstream: &QuotaCaller<'_, S>,
         budget: &Arc<ObjectBudget>,
-    ) -> Result<(), ReadFailure> {
-        let counting = Arc::clone(&budget.shadow_count).lock_owned().await;
+    ) -> Option<JoinHandle<Result<(), ReadFailure>>> {
+        let counting = Arc::clone(&budget.shadow_count).try_lock_owned().ok()?;
         let objects = u32::try_from(budget.known().unwrap_or(0)).unwrap_or(u32::MAX);
         if budget.counted(COUNT_AGE_MAX.max(AGE_PER_OBJECT * objects)).is_some() {
-            return Ok(());
+            return None;
         }
         let (inner, admission, budget) = (Arc::clone(&self.inner), self.admission.clone(), Arc::clone(budget));
         let (headers, admitted) = (upstream.headers.clone(), Arc::clone(&upstream.admitted));
-        let task = tokio::spawn(async move {
+        Some(tokio::spawn(async move {
             let (_counting, until) = (counting, Instant::now() + COUNT_MAX);
             let gateway_client = admission.0.gateway_client.get().map(|own| &**own);
             let upstream = QuotaCaller { inner: &*inner, gateway_client, headers, admitted, deadline: Some(until) };
             time::timeout_at(until, upstream.counted(&budget)).await.map_or(Ok(()), |counted| counted.map(drop))
-        });
-        task.await.unwrap_or(Ok(()))
+        }))
     }
 }
 
