@@ -40,11 +40,13 @@ pub(crate) async fn run(sync: EndpointSync, pool: &Pool, client: &GatewayClient)
         let health = pool.health();
         let used: Vec<Address> = health.iter().map(|(address, _)| address.clone()).collect();
         let is_upstream = |rank| !matches!(rank, EndpointRank::Foreign | EndpointRank::Ourselves);
+        let foreign =
+            health.iter().flat_map(|(_, health)| health).filter(|it| it.rank == EndpointRank::Foreign).count();
         let connected: Vec<Address> =
             health.into_iter().filter_map(|(address, health)| is_upstream(health?.rank).then_some(address)).collect();
         match current_members(sync, client, &used).await {
-            // The list came over a connection that was made since. Nothing is known about its endpoint yet.
-            Ok(_) if !is_following && connected.is_empty() => {}
+            // Either nothing is known about the endpoints yet, or the gateway may still switch to another cluster.
+            Ok(_) if !is_following && connected.len() <= foreign => {}
             Ok(MemberAddresses { voters, learners, .. })
                 if !is_following && !are_members(&connected, &[&voters[..], &learners].concat()) =>
             {

@@ -12,7 +12,7 @@ use tokio::{
 };
 
 use super::{
-    Address, Connector,
+    Address, Connector, EndpointRank,
     config::PoolConfig,
     connections::{address_change::follow_addresses, keeper::keep_connected},
     endpoint::Endpoint,
@@ -111,8 +111,10 @@ impl EndpointList {
         let is_wanted = |endpoint: &Arc<Endpoint>| wanted.contains(&endpoint.address);
         let good = list.iter().filter(|endpoint| is_wanted(endpoint) && endpoint.is_good());
         let reached: Vec<Option<u64>> = good.map(|endpoint| endpoint.member_id()).collect();
+        // A list that names this gateway probably names other gateways too, which would then only use each other.
+        let may_loop = list.iter().any(|endpoint| is_wanted(endpoint) && endpoint.rank() == EndpointRank::Ourselves);
         let is_needed = |endpoint: &Endpoint| {
-            endpoint.member_id().is_some_and(|id| voter_ids.contains(&id) && !reached.contains(&Some(id)))
+            endpoint.member_id().is_some_and(|id| voter_ids.contains(&id) && (may_loop || !reached.contains(&Some(id))))
         };
         if !reached.is_empty() {
             for gone in list.extract_if(.., |endpoint| !is_wanted(endpoint) && !is_needed(endpoint)) {

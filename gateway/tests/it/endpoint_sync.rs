@@ -133,10 +133,13 @@ async fn advertised_urls_of_another_cluster_do_not_take_over() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_endpoint_of_another_cluster_does_not_stop_the_following() {
-    let list = [THREE[0], THREE[2]];
-    let fakes = [(7, 1), (8, 2), (7, 3)].map(|(cluster, member)| member_with_list(cluster, member, &list));
-    assert_eq!(good_endpoints("a,b", &fakes, async |_| sleep(4 * INTERVAL).await).await, list.map(|(_, url)| url));
+async fn an_endpoint_of_another_cluster_stops_the_following_only_in_a_tie() {
+    let list = [THREE[0], (4, "http://d:2379"), THREE[2]];
+    for (endpoints, good) in [("a,b,d", 3), ("a,b", 1)] {
+        let fakes = [(7, 1), (8, 2), (7, 3), (7, 4)].map(|(cluster, member)| member_with_list(cluster, member, &list));
+        let found = good_endpoints(endpoints, &fakes, async |_| sleep(4 * INTERVAL).await).await;
+        assert_eq!(found, list.map(|(_, url)| url)[..good]);
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -144,10 +147,12 @@ async fn a_member_keeps_its_endpoint_until_its_advertised_url_works() {
     let list = [THREE[0], (2, THREE[2].1)];
     for (is_reachable, kept) in [(false, THREE[1].1), (true, THREE[2].1)] {
         let fakes = [1, 2, 2].map(|member| member_with_list(7, member, &list));
-        fakes[1].set_up(false);
         fakes[2].set_up(is_reachable);
+        // The gateway begins to follow the list only while this endpoint is down, because no member advertises it.
         let returns = async |_: &Gateway| {
-            sleep(INTERVAL + INTERVAL / 10).await;
+            sleep(INTERVAL / 2).await;
+            fakes[1].set_up(false);
+            sleep(INTERVAL).await;
             fakes[1].set_up(true);
             sleep(4 * INTERVAL).await;
         };
