@@ -24,6 +24,8 @@ use crate::request::call::CallFailure;
 
 /// Default limit for one message. The calls that use it have small responses.
 const MESSAGE_BYTES_MAX: usize = 4 << 20;
+/// The memory of a longer message is not reused for the next one.
+const REUSED_BYTES_MAX: usize = 64 << 10;
 
 /// Reader for the messages of a response, and then its status.
 pub(crate) struct ResponseReader {
@@ -150,7 +152,12 @@ impl ResponseReader {
             return Ok(None);
         }
         self.buffer.advance(PREFIX);
-        Ok(Some(self.buffer.split_to(len).freeze()))
+        let message = self.buffer.split_to(len).freeze();
+        // The rest would keep a long message's memory for as long as the stream is open.
+        if len > REUSED_BYTES_MAX.max(self.buffer.len()) {
+            self.buffer = BytesMut::from(&self.buffer[..]);
+        }
+        Ok(Some(message))
     }
 }
 
@@ -184,4 +191,18 @@ pub(crate) fn is_from_learner(headers: &HeaderMap) -> bool {
 /// Returns whether a status has etcd's text for an overloaded member.
 pub(crate) fn is_overload(headers: &HeaderMap) -> bool {
     status_text(headers) == Error::TooManyRequests.message()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn the_reader_does_not_keep_the_memory_of_a_long_message() {
+        let (long, short) = (vec![1; 2 * REUSED_BYTES_MAX], vec![2; 10]);
+        let body = Bytes::from([grpc::framed(&long), grpc::framed(&short)].concat());
+        let mut reader = ResponseReader::new(Response::new(Body::full(body)));
+        assert!(matches!(reader.next().await, Ok(ResponsePart::Message(first)) if first == long && first.is_unique()));
+        assert!(matches!(reader.next().await, Ok(ResponsePart::Message(second)) if second == short));
+    }
 }

@@ -2,6 +2,8 @@
 
 use bytes::Bytes;
 
+use crate::etcdserverpb::WatchCreateRequest;
+
 /// The keys of a `key` and `range_end` pair, decoded once.
 ///
 /// Authorisation, evaluation and watches all use this type, so that they treat a pair in the same way. (In etcd,
@@ -31,6 +33,16 @@ impl KeyRange {
             [0] => KeyRange::From(key),
             _ => KeyRange::Range(key, range_end),
         }
+    }
+
+    /// Like [`KeyRange::new`], but copies the pair. A range that lives long then does not keep a whole request.
+    pub fn copied(key: &[u8], range_end: &[u8]) -> KeyRange {
+        KeyRange::new(Bytes::copy_from_slice(key), Bytes::copy_from_slice(range_end))
+    }
+
+    /// The keys that a watcher asks for. As in etcd, an empty key stands for the first possible key.
+    pub fn watched(request: &WatchCreateRequest) -> KeyRange {
+        KeyRange::copied(if request.key.is_empty() { b"\0" } else { &request.key }, &request.range_end)
     }
 
     /// The range of all keys.

@@ -27,7 +27,13 @@ use tokio_tungstenite::{
     tungstenite::{
         self, Message, Utf8Bytes,
         handshake::derive_accept_key,
-        protocol::{Role, WebSocketConfig},
+        protocol::{
+            Role, WebSocketConfig,
+            frame::{
+                self,
+                coding::{Data, OpCode},
+            },
+        },
     },
 };
 
@@ -51,6 +57,8 @@ const READ_AHEAD_DELAY: Duration = Duration::from_millis(100);
 
 /// The size of an idle connection's buffers. Larger messages use more memory while they are handled.
 const BUFFER_BYTES: usize = 4 << 10;
+/// A longer message is sent in fragments, because the library's write buffer keeps the size of the longest frame.
+const FRAME_BYTES_MAX: usize = 64 << 10;
 
 /// How long a client may take to accept the Close frame.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -215,7 +223,7 @@ async fn answer(
             send(sink, line.slice(..end)).await?;
         }
         if rest.is_empty() {
-            pieces.clear();
+            (rest, pieces) = Default::default();
         }
     }
     send(sink, rest.freeze()).await
@@ -225,8 +233,12 @@ async fn send(
     sink: &mut (impl Sink<Message, Error = tungstenite::Error> + Unpin),
     line: Bytes,
 ) -> Result<(), BoxError> {
-    if !line.is_empty() {
-        sink.send(Message::Text(Utf8Bytes::try_from(line)?)).await?;
+    let mut rest = Bytes::from(Utf8Bytes::try_from(line)?);
+    let mut kind = Data::Text;
+    while !rest.is_empty() {
+        let payload = rest.split_to(rest.len().min(FRAME_BYTES_MAX));
+        sink.send(Message::Frame(frame::Frame::message(payload, OpCode::Data(kind), rest.is_empty()))).await?;
+        kind = Data::Continue;
     }
     Ok(())
 }

@@ -94,7 +94,7 @@ impl WatchSource for MirroredWatch {
             state: Arc::clone(&self.state),
             serving: Arc::clone(&self.serving),
             authorization: Arc::clone(&self.authorization),
-            range: watched(request),
+            range: KeyRange::watched(request),
             start_revision: request.start_revision,
             prev_kv: request.prev_kv,
         };
@@ -233,10 +233,4 @@ impl PendingWatcher {
     fn granted(&self) -> CreateDecision {
         if self.serving.reader.ranges().covers(&self.range) { CreateDecision::Serve } else { CreateDecision::Feed }
     }
-}
-
-/// Returns the range of a create request. As in etcd, an empty key stands for the first possible key.
-fn watched(request: &WatchCreateRequest) -> KeyRange {
-    let key = if request.key.is_empty() { bytes::Bytes::from_static(b"\0") } else { request.key.clone() };
-    KeyRange::new(key, request.range_end.clone())
 }

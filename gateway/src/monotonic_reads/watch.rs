@@ -63,7 +63,7 @@ struct CreateRecorder(PendingCreates, Arc<RollbackDetector>);
 
 impl Meter for CreateRecorder {
     fn data(&mut self, data: &Bytes) {
-        let request = scan_watch(&data.slice(PREFIX.min(data.len())..));
+        let request = scan_watch(&data[PREFIX.min(data.len())..]);
         if let Some(WatchRequestSummary::Create { keys, start_revision }) = request {
             let key = Bytes::copy_from_slice(if keys.start().is_empty() { b"\0" } else { keys.start() });
             let known = self.1.revision();

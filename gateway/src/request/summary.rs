@@ -215,19 +215,19 @@ pub(crate) fn refuse_unreadable(message: &[u8]) -> Result<(), Status> {
 }
 
 /// Reads a message of a Watch stream.
-pub(crate) fn scan_watch(message: &Bytes) -> Option<WatchRequestSummary> {
+pub(crate) fn scan_watch(message: &[u8]) -> Option<WatchRequestSummary> {
     let Some((1, create)) = oneof(message, 1..=3)? else { return Some(WatchRequestSummary::Other) };
-    let (mut key, mut end, mut start_revision) = (Bytes::new(), Bytes::new(), 0);
+    let (mut key, mut end, mut start_revision): (&[u8], &[u8], _) = (&[], &[], 0);
     fields(create, |tag, value| {
         match (tag, value) {
-            (1, FieldValue::Bytes(bytes)) => key = message.slice_ref(bytes),
-            (2, FieldValue::Bytes(bytes)) => end = message.slice_ref(bytes),
+            (1, FieldValue::Bytes(bytes)) => key = bytes,
+            (2, FieldValue::Bytes(bytes)) => end = bytes,
             (3, FieldValue::Varint(number)) => start_revision = number.cast_signed(),
             _ => {}
         }
         Some(())
     })?;
-    Some(WatchRequestSummary::Create { keys: KeyRange::new(key, end), start_revision })
+    Some(WatchRequestSummary::Create { keys: KeyRange::copied(key, end), start_revision })
 }
 
 /// Returns the tag and the bytes of the field that is set in a oneof of messages, if any.
@@ -474,7 +474,7 @@ mod tests {
         let key = create(WatchCreateRequest { key: "limited".into(), ..Default::default() });
         let watch = [key, create(WatchCreateRequest { start_revision: 1, ..Default::default() })].concat();
         assert!(refuse_unreadable(&watch).is_err());
-        assert_eq!(scan_watch(&watch.into()), None);
+        assert_eq!(scan_watch(&watch), None);
     }
 
     #[test]
@@ -488,14 +488,10 @@ mod tests {
     fn only_create_requests_of_a_watch_are_summarized() {
         let create = WatchCreateRequest { key: "a".into(), start_revision: 9, ..Default::default() };
         let create = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
-        let summary = scan_watch(&create.encode_to_vec().into());
+        let summary = scan_watch(&create.encode_to_vec());
         assert_eq!(summary, Some(WatchRequestSummary::Create { keys: key("a"), start_revision: 9 }));
-        assert_eq!(
-            scan_watch(&[create.encode_to_vec(), b"\x4a\0".to_vec()].concat().into()),
-            summary,
-            "an unknown field"
-        );
+        assert_eq!(scan_watch(&[create.encode_to_vec(), b"\x4a\0".to_vec()].concat()), summary, "an unknown field");
         let progress = WatchRequest { request_union: Some(RequestUnion::ProgressRequest(Default::default())) };
-        assert_eq!(scan_watch(&progress.encode_to_vec().into()), Some(WatchRequestSummary::Other));
+        assert_eq!(scan_watch(&progress.encode_to_vec()), Some(WatchRequestSummary::Other));
     }
 }

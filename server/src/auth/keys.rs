@@ -89,12 +89,8 @@ mod tests {
 
     fn keys(ranges: &[(&[u8], &[u8])]) -> KeySet {
         let mut keys = KeySet::default();
-        ranges.iter().for_each(|(key, end)| keys.add(&range(key, end)));
+        ranges.iter().for_each(|(key, end)| keys.add(&KeyRange::copied(key, end)));
         keys
-    }
-
-    fn range(key: &[u8], end: &[u8]) -> KeyRange {
-        KeyRange::new(Bytes::copy_from_slice(key), Bytes::copy_from_slice(end))
     }
 
     #[test]
@@ -111,15 +107,15 @@ mod tests {
             ("w", "\0", false),
             ("\0", "\0", false),
         ] {
-            assert_eq!(keys.cover(&range(key.as_bytes(), end.as_bytes())), covered, "{key:?} {end:?}");
+            assert_eq!(keys.cover(&KeyRange::copied(key.as_bytes(), end.as_bytes())), covered, "{key:?} {end:?}");
         }
     }
 
     #[test]
     fn a_range_that_ends_before_it_begins_asks_for_its_first_key() {
         let keys = keys(&[(b"b", b"d")]);
-        assert!(keys.cover(&range(b"c", b"a")) && keys.cover(&range(b"b", b"b")));
-        assert!(!keys.cover(&range(b"d", b"a")) && !keys.cover(&range(b"a", b"a")));
+        assert!(keys.cover(&KeyRange::copied(b"c", b"a")) && keys.cover(&KeyRange::copied(b"b", b"b")));
+        assert!(!keys.cover(&KeyRange::copied(b"d", b"a")) && !keys.cover(&KeyRange::copied(b"a", b"a")));
     }
 
     #[test]
@@ -136,10 +132,10 @@ mod tests {
             let mut range_from = |key: &[u8]| {
                 let above: Vec<&Vec<u8>> = keys.iter().filter(|other| &other[..] > key).collect();
                 match random.random_range(0..4) {
-                    0 => range(key, b""),
-                    1 => range(key, b"\0"),
-                    _ if above.is_empty() => range(key, b"\xff"),
-                    _ => range(key, above[random.random_range(0..above.len())]),
+                    0 => KeyRange::copied(key, b""),
+                    1 => KeyRange::copied(key, b"\0"),
+                    _ if above.is_empty() => KeyRange::copied(key, b"\xff"),
+                    _ => KeyRange::copied(key, above[random.random_range(0..above.len())]),
                 }
             };
             let list: Vec<KeyRange> = keys.iter().step_by(7).map(|key| range_from(key)).collect();

@@ -36,7 +36,7 @@ pub(crate) use audit_log::AuditLog;
 pub use keys::KeySet;
 pub use password::{Passwords, check_length, to_entry};
 pub use permissions::TreeOrder;
-pub use rights::{AuthNeed, Rights, watched};
+pub use rights::{AuthNeed, Rights};
 pub use store::{AuthStore, ROOT, check_permission};
 pub use tokens::{JwtError, JwtOptions, TokenKind, TokenLookup, Tokens, new_prefix};
 

@@ -8,8 +8,7 @@ use forebay_proto::{
     Error, KeyRange,
     authpb::User,
     etcdserverpb::{
-        DeleteRangeRequest, InternalRaftRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest,
-        request_op::Request,
+        DeleteRangeRequest, InternalRaftRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, request_op::Request,
     },
 };
 
@@ -157,12 +156,6 @@ impl<'s> Rights<'s> {
         }
         lessor.keys(id).try_for_each(|key| right(&KeyRange::Key(key.to_vec().into())))
     }
-}
-
-/// The keys that a watcher asks for. An empty key stands for the first possible key.
-pub fn watched(request: &WatchCreateRequest) -> KeyRange {
-    let key = if request.key.is_empty() { b"\0"[..].into() } else { request.key.clone() };
-    KeyRange::new(key, request.range_end.clone())
 }
 
 /// The permission that a request about users and roles needs.

@@ -117,10 +117,13 @@ pub(super) fn created(answer: &TxnResponse) -> i64 {
 async fn wait_for_those_before(caller: &LocalClient, prefix: &Bytes, revision: i64) -> Result<(), Status> {
     let last = RangeRequest { max_create_revision: revision - 1, ..by_creation(prefix, SortOrder::Descend) };
     loop {
-        let found = caller.range(&last).await?;
-        let Some(predecessor) = found.kvs.into_iter().next() else { return Ok(()) };
-        let start_revision = found.header.map_or(0, |header| header.revision);
-        let create = WatchCreateRequest { key: predecessor.key, start_revision, ..Default::default() };
+        // The key is copied, so that the predecessor's value is not kept during the wait.
+        let create = {
+            let found = caller.range(&last).await?;
+            let Some(predecessor) = found.kvs.first() else { return Ok(()) };
+            let start_revision = found.header.map_or(0, |header| header.revision);
+            WatchCreateRequest { key: Bytes::copy_from_slice(&predecessor.key), start_revision, ..Default::default() }
+        };
         let mut watcher = caller.watch(create).await;
         while !watcher.next().await?.events.iter().any(|event| event.r#type() == EventType::Delete) {}
     }

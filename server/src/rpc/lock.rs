@@ -35,6 +35,8 @@ async fn acquire(caller: &LocalClient, request: &LockRequest) -> Result<LockResp
     if concurrency::found(&taken, 1).is_none_or(|owner| owner.create_revision == created) {
         return Ok(LockResponse { header: taken.header, key });
     }
+    // The response contains the owner's value, which each waiting client would keep.
+    drop(taken);
     let waiting_key = WaitingKey::new(caller, key.clone(), created);
     let waited = waiting_key.wait_until_first(&prefix).await;
     match waited {

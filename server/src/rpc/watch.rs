@@ -22,7 +22,7 @@ use tokio::sync::watch::Receiver;
 use tonic::Status;
 
 use crate::{
-    auth::{Caller, Credentials, IdentityLookup, KeySet, watched},
+    auth::{Caller, Credentials, IdentityLookup, KeySet},
     member::Member,
 };
 
@@ -169,7 +169,7 @@ impl MemberWatches {
                 return None;
             }
         }
-        let (member, owner, range) = (self.member.clone(), self.owner.clone(), watched(request));
+        let (member, owner, range) = (self.member.clone(), self.owner.clone(), KeyRange::watched(request));
         let admitted = async move {
             match grant(&member, &owner, range).await {
                 Ok(()) => CreateDecision::Serve,

@@ -8,9 +8,12 @@ use tokio_tungstenite::{
     tungstenite::{
         Error, Message,
         client::IntoClientRequest as _,
-        protocol::frame::{
-            Frame,
-            coding::{Data, OpCode},
+        protocol::{
+            Role, WebSocketConfig,
+            frame::{
+                Frame,
+                coding::{Data, OpCode},
+            },
         },
     },
 };
@@ -96,6 +99,16 @@ async fn a_close_does_not_overtake_the_values_before_it() {
     for _ in 0..19 {
         assert!(text(&mut socket).await.contains("created"));
     }
+}
+
+#[tokio::test]
+async fn a_long_response_is_one_message_of_short_frames() {
+    let (mut socket, _) = open(&front().0, "/v3/kv/range", &[]).await.unwrap();
+    let key = "YWJj".repeat(50_000);
+    socket.send(Message::text(format!(r#"{{"key":"{key}"}}"#))).await.unwrap();
+    let short_frames = WebSocketConfig::default().max_frame_size(Some(64 << 10));
+    let mut socket = WebSocketStream::from_raw_socket(socket.into_inner(), Role::Client, Some(short_frames)).await;
+    assert!(text(&mut socket).await == format!(r#"{{"kvs":[{{"key":"{key}"}}],"count":"1"}}"#));
 }
 
 #[tokio::test]
