@@ -56,6 +56,8 @@ impl<S: Handler> QuotaLayer<S> {
             Some(..=SMALL_BUDGET_MAX) => drop(upstream.counted(budget).await?),
             Some(_) => drop(self.spawn_count(upstream, budget)),
             None => {
+                // A token that makes etcd hang must not occupy the count that other writes need.
+                upstream.count_existing(keys, LATEST).await?;
                 if let Some(first_count) = self.spawn_count(upstream, budget) {
                     first_count.await.unwrap_or(Ok(()))?;
                 }

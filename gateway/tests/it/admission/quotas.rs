@@ -266,12 +266,10 @@ async fn a_large_budget_in_shadow_mode_is_not_counted_for_each_write() {
 #[tokio::test(start_paused = true)]
 async fn shadow_mode_counts_the_writes_beyond_a_small_budget_and_those_that_lack_a_permission() {
     let gateway = gateway(&TxnStore::default(), objects(2, "").shadowed());
-    assert_eq!(put(&gateway, "/q/a").await.status().0, 0);
-    time::sleep(Duration::from_secs(1)).await;
-    let mut hanging = request(PUT, put_of("/q/a").encode_to_vec());
-    hanging.headers_mut().insert("token", HANGS.parse().unwrap());
-    assert!(time::timeout(Duration::from_secs(1), call(&gateway.api(), hanging)).await.is_err());
-    for key in ["/q/b", "/q/a", "/q/c"] {
+    for key in ["/q/a", "/q/b", "/q/a", "/q/c"] {
+        let mut hanging = request(PUT, put_of(key).encode_to_vec());
+        hanging.headers_mut().insert("token", HANGS.parse().unwrap());
+        assert!(time::timeout(Duration::from_secs(1), call(&gateway.api(), hanging)).await.is_err());
         assert_eq!(put(&gateway, key).await.status().0, 0);
     }
     assert_eq!(shadow_refusals(&gateway).await, 1);
