@@ -49,6 +49,9 @@ pub(super) struct EndpointList {
 struct KeeperTasks {
     /// Aborts the keepers when the pool is dropped.
     tasks: JoinSet<()>,
+    /// True once an endpoint has led to this gateway. Others may then lead to gateways too, which would only use each
+    /// other, so the voters' endpoints are kept.
+    may_loop: bool,
     all: Vec<KeeperTask>,
 }
 
@@ -111,8 +114,8 @@ impl EndpointList {
         let is_wanted = |endpoint: &Arc<Endpoint>| wanted.contains(&endpoint.address);
         let good = list.iter().filter(|endpoint| is_wanted(endpoint) && endpoint.is_good());
         let reached: Vec<Option<u64>> = good.map(|endpoint| endpoint.member_id()).collect();
-        // A list that names this gateway probably names other gateways too, which would then only use each other.
-        let may_loop = list.iter().any(|endpoint| is_wanted(endpoint) && endpoint.rank() == EndpointRank::Ourselves);
+        keepers.may_loop |= list.iter().any(|endpoint| endpoint.rank() == EndpointRank::Ourselves);
+        let may_loop = keepers.may_loop;
         let is_needed = |endpoint: &Endpoint| {
             endpoint.member_id().is_some_and(|id| voter_ids.contains(&id) && (may_loop || !reached.contains(&Some(id))))
         };
