@@ -144,6 +144,7 @@ impl Admission {
     /// Makes another policy active for every new request.
     pub fn set_policy(&self, policy: Policy) {
         let previous = self.0.active_policy.load();
+        self.0.metrics.remove_series(&previous.policy, &policy);
         self.0.active_policy.store(Arc::new(ActivePolicy::new(policy, &self.0.metrics, Some(&previous))));
         self.0.policy_changed.notify_one();
     }

@@ -1,7 +1,11 @@
 //! The metrics of admission. Label values are names from the policy file, gRPC methods and a few fixed words.
 
-use std::time::Duration;
+use std::{
+    collections::{HashMap, HashSet},
+    time::Duration,
+};
 
+use forebay_policies::Policy;
 use prometheus::{
     Histogram, HistogramOpts, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry, core::Collector as _,
     proto::MetricFamily,
@@ -125,6 +129,22 @@ impl AdmissionMetrics {
     /// The number of writes that a quota in Shadow mode would have refused.
     pub(crate) fn shadow_refused_by_quota(&self, quota: &str) -> u64 {
         self.shadow_refused.with_label_values(&[quota, "quota"]).get()
+    }
+
+    /// Removes the series of the rules and quotas that only the previous policy has. Generated names would pile up.
+    pub(super) fn remove_series(&self, previous: &Policy, next: &Policy) {
+        fn names(policy: &Policy) -> HashSet<&str> {
+            policy.rules.iter().map(|rule| &*rule.name).chain(policy.quotas.iter().map(|quota| &*quota.name)).collect()
+        }
+        let gone = &names(previous) - &names(next);
+        for counters in [&self.admitted, &self.refused, &self.shadow_refused] {
+            for series in counters.collect().iter().flat_map(|family| family.get_metric()) {
+                let labels: HashMap<_, _> = series.get_label().iter().map(|pair| (pair.name(), pair.value())).collect();
+                if gone.contains(labels["rule"]) {
+                    let _ = counters.remove(&labels);
+                }
+            }
+        }
     }
 
     /// Sets the gauges of the seats for one kind of request.

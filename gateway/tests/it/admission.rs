@@ -291,6 +291,19 @@ async fn a_rule_in_shadow_mode_counts_and_refuses_nobody() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn the_series_of_a_rule_last_as_long_as_the_rule() {
+    let setup = Setup::new(Store::default(), policy(FIVE_A_SECOND));
+    join_all((0..20).map(|_| setup.call(from("10.0.0.1", get("a"))))).await;
+    for (next, counts) in [(policy(FIVE_A_SECOND), [5.0, 15.0]), (Policy::builtin(), [0.0; 2])] {
+        setup.gateway.admission().set_policy(next);
+        assert_eq!(
+            ["admitted", "refused"].map(|name| setup.metric(&format!("forebay_admission_{name}_total"))),
+            counts
+        );
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn an_oversized_request_is_refused_and_a_malformed_one_is_forwarded() {
     let spec = "
   flowRules:
