@@ -48,7 +48,7 @@ use self::{
     error::FeedError,
     file::{FileError, MirrorDir, MirrorFile, SavedMirror},
     tail::BEHIND,
-    watch_protocol::has_reliable_progress,
+    watch_protocol::supports_prefixes,
 };
 use super::{
     config::MirrorConfig,
@@ -422,7 +422,10 @@ impl MirrorFeed {
         }
         self.scope = match (self.scope, can_mirror_prefixes(&self.state, self.gateway_user.identity()).await?) {
             (MirrorScope::Reduced, false) => return Err(FeedError::TooOld),
-            (MirrorScope::Confined, false) => MirrorScope::Widened,
+            (MirrorScope::Confined, false) => {
+                tracing::warn!(reason = %FeedError::TooOld, "mirroring all keys, also those outside the namespace");
+                MirrorScope::Widened
+            }
             (MirrorScope::Widened, true) => MirrorScope::Confined,
             _ => return Ok(self.ranges()),
         };
@@ -444,14 +447,8 @@ impl MirrorFeed {
         }
         let mirror = self.mirror.as_ref().expect("the mirror was just filled");
         tracing::info!(revision = present, bytes = mirror.bytes(), "the mirror is filled");
-        match self.scope {
-            MirrorScope::Reduced => {
-                tracing::warn!("only the keys under --mirror-prefix are mirrored, because all keys did not fit");
-            }
-            MirrorScope::Widened => {
-                tracing::warn!(reason = %FeedError::TooOld, "mirroring all keys, also those outside the namespace");
-            }
-            MirrorScope::All | MirrorScope::Confined => {}
+        if self.scope == MirrorScope::Reduced {
+            tracing::warn!("only the keys under --mirror-prefix are mirrored, because all keys did not fit");
         }
         if std::mem::take(&mut self.is_contradicted) {
             // The reached revisions belong to the old history.
@@ -471,10 +468,10 @@ async fn can_mirror_prefixes(state: &MirrorState, identity: &CallerIdentity) -> 
         time::sleep(PAUSE).await;
     }
     if let Some(version) = state.caller.upstream().version() {
-        return Ok(has_reliable_progress(version));
+        return Ok(supports_prefixes(version));
     }
     match state.caller.unary::<StatusResponse>(STATUS, &StatusRequest {}, identity, VERSION_WAIT_MAX).await {
-        Ok(status) => Ok(has_reliable_progress(version::parse(&status.version))),
+        Ok(status) => Ok(supports_prefixes(version::parse(&status.version))),
         // The releases that are too old tell their status to everyone.
         Err(denied) if denied.message() == Error::PermissionDenied.message() => Ok(true),
         Err(failed) => Err(failed.into()),

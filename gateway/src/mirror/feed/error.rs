@@ -31,8 +31,8 @@ pub(crate) enum FeedError {
     /// The mirror's file cannot be written or read.
     #[error("cannot use the mirror's file: {0}")]
     File(#[from] FileError),
-    /// The upstream's progress notifications are not reliable enough to mirror only some of its keys.
-    #[error("the upstream is too old to mirror only some prefixes; upgrade it to at least 3.4.25 or 3.5.8")]
+    /// The upstream's watches are not reliable enough to mirror only some of its keys.
+    #[error("the upstream is too old to mirror only some prefixes; upgrade it to at least 3.4.34 or 3.5.16")]
     TooOld,
     /// The upstream is a gateway that shows its clients different keys.
     #[error("the upstream is a gateway with namespaces; start this gateway with --mirror=off")]

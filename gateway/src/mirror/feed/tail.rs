@@ -26,7 +26,7 @@ use super::{
     error::{FeedError, is_limited},
     file::MirrorFile,
     resume::has_same_history,
-    watch_protocol::{MirrorChange, ProtocolViolation, WatchError, WatchProtocol},
+    watch_protocol::{MirrorChange, ProtocolViolation, WatchError, WatchProtocol, supports_prefixes},
 };
 use crate::{
     mirror::{
@@ -208,6 +208,9 @@ impl WatchTail<'_> {
             }
             Ok(Err(_)) | Err(_) => return StreamEnd::Reopen("unreachable"),
         };
+        if self.is_upstream_too_old() {
+            return FeedError::TooOld.into();
+        }
         if !self.wants_fragments {
             replies.limit_messages(UNFRAGMENTED_MAX);
         }
@@ -280,7 +283,7 @@ impl WatchTail<'_> {
                     // again.
                     progress_requested = false;
                     beat = Some(self.send_heartbeat());
-                    Ok(())
+                    if self.is_upstream_too_old() { Err(FeedError::TooOld.into()) } else { Ok(()) }
                 }
                 () = self.state.progress_wanted.notified(), if !self.ranges.is_all() => {
                     progress_requested = request_progress(&requests);
@@ -312,6 +315,11 @@ impl WatchTail<'_> {
             }
             self.state.metrics.filled(self.file.map_or(self.mirror.bytes(), MirrorFile::memory));
         }
+    }
+
+    /// Returns true if a mirror of prefixes cannot go on, for example because an upgrade of etcd was rolled back.
+    fn is_upstream_too_old(&self) -> bool {
+        !self.ranges.is_all() && !self.state.caller.upstream().version().is_none_or(supports_prefixes)
     }
 
     /// Waits until the upstream answers again, and checks that its history is still that of the mirror.
