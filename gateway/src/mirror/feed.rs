@@ -210,6 +210,8 @@ impl MirrorFeed {
                 // The gateway had access before. Since then, auth was enabled or permissions were changed. The next
                 // session logs in again.
                 FeedError::Unauthorised(status) if listed || self.gateway_user.is_passing(status) => {}
+                // The next session mirrors all keys. Streams that opened during a pause would stay at the upstream.
+                FeedError::TooOld if self.scope == MirrorScope::Confined => {}
                 FeedError::Unauthorised(_) | FeedError::TooOld | FeedError::Namespaces => {
                     self.pause_without_mirror(PAUSE_MISCONFIGURED).await;
                     continue;
@@ -420,12 +422,14 @@ impl MirrorFeed {
         if self.scope == MirrorScope::All {
             return Ok(Ranges::all());
         }
-        self.scope = match (self.scope, can_mirror_prefixes(&self.state, self.gateway_user.identity()).await?) {
+        let is_recent = can_mirror_prefixes(&self.state, self.gateway_user.identity()).await?;
+        let is_widened_by_file = self.scope == MirrorScope::Widened && self.saved_cluster.is_some();
+        if !is_recent && (self.scope == MirrorScope::Confined || is_widened_by_file) {
+            tracing::warn!(reason = %FeedError::TooOld, "mirroring all keys, also those outside the namespace");
+        }
+        self.scope = match (self.scope, is_recent) {
             (MirrorScope::Reduced, false) => return Err(FeedError::TooOld),
-            (MirrorScope::Confined, false) => {
-                tracing::warn!(reason = %FeedError::TooOld, "mirroring all keys, also those outside the namespace");
-                MirrorScope::Widened
-            }
+            (MirrorScope::Confined, false) => MirrorScope::Widened,
             (MirrorScope::Widened, true) => MirrorScope::Confined,
             _ => return Ok(self.ranges()),
         };

@@ -44,6 +44,14 @@ impl Etcd {
         took
     }
 
+    /// Restarts the member with the binary of another release.
+    pub(crate) async fn switch_to(&mut self, release: &str) {
+        let mut command = Command::new(etcd_binary(&format!("{release}/etcd")).expect("the release is installed"));
+        command.args(self.command.get_args()).stdout(Stdio::null()).stderr(Stdio::null());
+        self.command = command;
+        self.restart().await;
+    }
+
     /// Waits until the member answers reads.
     async fn serves(&mut self) {
         for _ in 0..400 {

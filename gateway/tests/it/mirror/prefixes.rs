@@ -34,6 +34,20 @@ async fn a_confined_mirror_has_all_keys_only_if_etcd_is_too_old_for_less() {
 }
 
 #[tokio::test]
+async fn a_confined_mirror_takes_all_keys_when_an_upgrade_of_etcd_is_rolled_back() {
+    let Some(mut etcd) = Etcd::start("3.5.33").await else { return };
+    let mirror = MirrorConfig { prefixes: vec!["own/".into()], is_confined: true, ..MirrorConfig::default() };
+    let (gateway, _, registry) = tcp_gateway(&Config { mirror: Some(mirror), ..Config::default() }, &etcd.url);
+    let setup = Setup { etcd: FakeEtcd::new(), api: gateway.api(), gateway, registry };
+    setup.serving().await;
+    etcd.switch_to("3.5").await;
+    setup.until("the mirror is rebuilt", || setup.metric("forebay_mirror_rebuilds_total", "too_old") == 1.0).await;
+    setup.serving().await;
+    setup.get("other").await;
+    assert_eq!(setup.served("hit"), 1.0);
+}
+
+#[tokio::test]
 async fn a_confined_mirror_resumes_a_file_of_all_keys_only_if_etcd_is_too_old_for_less() {
     for (release, resumes, served) in [("3.4", 1.0, "hit"), ("3.7", 0.0, "uncovered")] {
         let Some(etcd) = Etcd::start(release).await else { continue };
