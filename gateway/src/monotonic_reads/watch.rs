@@ -65,7 +65,7 @@ impl Meter for CreateRecorder {
     fn data(&mut self, data: &Bytes) {
         let request = scan_watch(&data[PREFIX.min(data.len())..]);
         if let Some(WatchRequestSummary::Create { keys, start_revision }) = request {
-            let key = Bytes::copy_from_slice(if keys.start().is_empty() { b"\0" } else { keys.start() });
+            let key = if keys.start().is_empty() { Bytes::from_static(b"\0") } else { keys.key_and_range_end().0 };
             let known = self.1.revision();
             self.0.lock().push_back(PendingCreate { key, has_start_revision: start_revision != 0, known });
         }

@@ -13,7 +13,7 @@ use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use bytes::{Bytes, BytesMut};
+use bytes::BytesMut;
 use forebay_proto::etcdserverpb::WatchCreateRequest;
 use forebay_proto::etcdserverpb::watch_create_request::FilterType;
 use forebay_proto::{Error, KeyRange};
@@ -173,7 +173,7 @@ impl WatchStream {
             self.refuse(Error::Compacted.message());
             return None;
         }
-        let range = watched(&request.key, &request.range_end);
+        let range = KeyRange::watched(request);
         if range.is_empty() {
             self.refuse("mvcc: watcher range is empty");
             return None;
@@ -436,11 +436,4 @@ impl Drop for WatchStream {
         let dropped = self.mailbox.close() + deliveries(&self.taken);
         self.shared.pending.fetch_sub(dropped as i64, Ordering::Relaxed);
     }
-}
-
-/// The range that a create request watches. An empty key means the lowest possible key. For the end, see
-/// [`KeyRange::new`].
-fn watched(key: &Bytes, range_end: &Bytes) -> KeyRange {
-    let key = if key.is_empty() { Bytes::from_static(b"\0") } else { key.clone() };
-    KeyRange::new(key, range_end.clone())
 }

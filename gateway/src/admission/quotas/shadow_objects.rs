@@ -79,8 +79,8 @@ impl<S: Handler> QuotaLayer<S> {
         Ok(created > 0 && objects + created > budget.limit)
     }
 
-    /// Starts to count a budget, unless its count is recent or under way. A task does this, because the upstream goes on
-    /// counting after a write has stopped waiting, and the next write would start another count.
+    /// Starts to count a budget, unless its count is recent or under way. A task does this, because the upstream goes
+    /// on counting after a write has stopped waiting, and the next write would start another count.
     fn spawn_count(
         &self,
         upstream: &QuotaCaller<'_, S>,

@@ -10,7 +10,7 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use forebay_keyspace::mirror::{Mirror, Ranges};
 use forebay_proto::{
-    Error, KeyRange,
+    KeyRange,
     etcdserverpb::{WatchCreateRequest, WatchResponse},
     mvccpb::Event,
 };
@@ -253,7 +253,7 @@ impl WatchTail<'_> {
                         tracing::debug!(%status, "the upstream ended the watch");
                         // gRPC sends no message above 2 GiB.
                         self.wants_fragments |= status.code() == Code::ResourceExhausted;
-                        Err(match status.message() == Error::TooManyRequests.message() {
+                        Err(match response::is_overload(&trailers) {
                             true => StreamEnd::Refused("ended", status.message().to_owned()),
                             false => StreamEnd::Reopen("ended"),
                         })

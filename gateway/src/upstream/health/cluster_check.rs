@@ -30,7 +30,7 @@ use tokio::{
 /// Maximum time that the first endpoint that answers waits for the others.
 const START_WAIT_MAX: Duration = Duration::from_millis(300);
 
-/// Whether the cluster ID of an endpoint counts.
+/// An endpoint's right to vote for a cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Standing {
     Voting,

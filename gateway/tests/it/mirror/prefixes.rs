@@ -16,6 +16,14 @@ async fn reduced(admission: AdmissionConfig) -> Setup {
     Setup::configured(etcd, Config { mirror: Some(mirror), admission, ..Config::default() }).await
 }
 
+/// Starts a gateway in front of a real etcd, and waits for its mirror.
+async fn in_front_of(etcd: &Etcd, mirror: MirrorConfig) -> Setup {
+    let (gateway, _, registry) = tcp_gateway(&Config { mirror: Some(mirror), ..Config::default() }, &etcd.url);
+    let setup = Setup { etcd: FakeEtcd::new(), api: gateway.api(), gateway, registry };
+    setup.serving().await;
+    setup
+}
+
 fn on_key(key: &str) -> pb::WatchCreateRequest {
     pb::WatchCreateRequest { key: key.to_owned().into(), ..Default::default() }
 }
@@ -25,9 +33,7 @@ async fn a_confined_mirror_has_all_keys_only_if_etcd_is_too_old_for_less() {
     for (release, served) in [("3.4", "hit"), ("3.7", "uncovered")] {
         let Some(etcd) = Etcd::start(release).await else { continue };
         let mirror = MirrorConfig { prefixes: vec!["own/".into()], is_confined: true, ..MirrorConfig::default() };
-        let (gateway, _, registry) = tcp_gateway(&Config { mirror: Some(mirror), ..Config::default() }, &etcd.url);
-        let setup = Setup { etcd: FakeEtcd::new(), api: gateway.api(), gateway, registry };
-        setup.serving().await;
+        let setup = in_front_of(&etcd, mirror).await;
         setup.get("other").await;
         assert_eq!(setup.served(served), 1.0, "etcd {release}");
     }
@@ -37,9 +43,7 @@ async fn a_confined_mirror_has_all_keys_only_if_etcd_is_too_old_for_less() {
 async fn a_confined_mirror_takes_all_keys_when_an_upgrade_of_etcd_is_rolled_back() {
     let Some(mut etcd) = Etcd::start("3.5.33").await else { return };
     let mirror = MirrorConfig { prefixes: vec!["own/".into()], is_confined: true, ..MirrorConfig::default() };
-    let (gateway, _, registry) = tcp_gateway(&Config { mirror: Some(mirror), ..Config::default() }, &etcd.url);
-    let setup = Setup { etcd: FakeEtcd::new(), api: gateway.api(), gateway, registry };
-    setup.serving().await;
+    let setup = in_front_of(&etcd, mirror).await;
     etcd.switch_to("3.5").await;
     setup.until("the mirror is rebuilt", || setup.metric("forebay_mirror_rebuilds_total", "too_old") == 1.0).await;
     setup.serving().await;
@@ -54,11 +58,7 @@ async fn a_confined_mirror_resumes_a_file_of_all_keys_only_if_etcd_is_too_old_fo
         let dir = tempfile::tempdir().unwrap();
         let start = async |is_confined| {
             let (prefixes, dir) = (vec!["own/".into()], Some(dir.path().into()));
-            let mirror = MirrorConfig { prefixes, is_confined, dir, ..MirrorConfig::default() };
-            let (gateway, _, registry) = tcp_gateway(&Config { mirror: Some(mirror), ..Config::default() }, &etcd.url);
-            let setup = Setup { etcd: FakeEtcd::new(), api: gateway.api(), gateway, registry };
-            setup.serving().await;
-            setup
+            in_front_of(&etcd, MirrorConfig { prefixes, is_confined, dir, ..MirrorConfig::default() }).await
         };
         let first = start(false).await;
         first.put("other", "v").await;
