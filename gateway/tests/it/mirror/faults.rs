@@ -9,8 +9,7 @@ use super::{upstream::LEADERLESS_MAX, *};
 #[tokio::test(start_paused = true)]
 async fn b23_a_stalled_upstream_watch_is_replaced() {
     let setup = Setup::new().await;
-    let mut stream = setup.watch(None).await;
-    stream.create(all_from(0)).await;
+    let mut stream = setup.watch_all().await;
     setup.etcd.set_mute(true);
     setup.etcd.put("k", "v3");
     setup.until("the stall is noticed", || setup.metric("forebay_mirror_reconnects_total", "stalled") >= 1.0).await;
@@ -23,8 +22,7 @@ async fn b23_a_stalled_upstream_watch_is_replaced() {
 #[tokio::test(start_paused = true)]
 async fn b23_the_stall_timeout_grows_for_a_slow_upstream() {
     let setup = Setup::new().await;
-    let mut stream = setup.watch(None).await;
-    stream.create(all_from(0)).await;
+    let mut stream = setup.watch_all().await;
     setup.etcd.delay_watches(Duration::from_secs(7));
     setup.etcd.break_streams();
     setup.etcd.put("k", "v3");
@@ -47,8 +45,7 @@ async fn a_mirror_begins_at_the_present_if_the_past_takes_too_long() {
 #[tokio::test(start_paused = true)]
 async fn a_mirror_that_stays_behind_is_listed_anew_and_its_watchers_miss_nothing() {
     let setup = Setup::new().await;
-    let mut stream = setup.watch(None).await;
-    stream.create(all_from(0)).await;
+    let mut stream = setup.watch_all().await;
     setup.etcd.delay_watches(Duration::from_secs(60));
     setup.etcd.break_streams();
     setup.etcd.put("k", "v3");
@@ -66,8 +63,7 @@ async fn a_mirror_that_stays_behind_is_listed_anew_and_its_watchers_miss_nothing
 #[tokio::test(start_paused = true)]
 async fn b39_streams_that_break_lose_and_repeat_nothing() {
     let setup = Setup::new().await;
-    let mut stream = setup.watch(None).await;
-    stream.create(all_from(0)).await;
+    let mut stream = setup.watch_all().await;
     let mut expected = Vec::new();
     for round in 0..30 {
         setup.etcd.break_streams();
@@ -81,8 +77,7 @@ async fn b39_streams_that_break_lose_and_repeat_nothing() {
 #[tokio::test(start_paused = true)]
 async fn b32_a_lost_event_is_fatal_for_the_mirror_and_not_for_its_clients() {
     let setup = Setup::new().await;
-    let mut stream = setup.watch(None).await;
-    stream.create(all_from(0)).await;
+    let mut stream = setup.watch_all().await;
     setup.etcd.lose_next();
     setup.etcd.put("k", "v3");
     setup.etcd.put("k", "v4");
@@ -98,8 +93,7 @@ async fn b32_a_lost_event_is_fatal_for_the_mirror_and_not_for_its_clients() {
 async fn b32_the_audit_finds_a_difference_that_no_event_shows() {
     let setup = Setup::new().await;
     setup.until("a page is compared", || setup.metric("forebay_mirror_audits_total", "same") >= 1.0).await;
-    let mut stream = setup.watch(None).await;
-    stream.create(all_from(0)).await;
+    let mut stream = setup.watch_all().await;
     setup.etcd.falsify("k", "another past");
     setup.until("it is found out", || setup.metric("forebay_mirror_rebuilds_total", "audit") == 1.0).await;
     assert!(stream.next().await.compact_revision > 0, "the client must read again");
@@ -121,8 +115,7 @@ async fn the_audit_reads_large_values_a_few_at_a_time() {
 async fn b40_a_rollback_discards_the_mirror_and_cancels_watchers() {
     for cluster_id in [7, 8] {
         let setup = Setup::new().await;
-        let mut stream = setup.watch(None).await;
-        stream.create(all_from(0)).await;
+        let mut stream = setup.watch_all().await;
         setup.etcd.restore(cluster_id);
         let read = setup.get("k").await;
         assert_eq!((read.count, revision(&read)), (0, 1), "cluster {cluster_id}: old revisions are never served");
@@ -141,8 +134,7 @@ async fn b40_a_rollback_discards_the_mirror_and_cancels_watchers() {
 #[tokio::test(start_paused = true)]
 async fn b40_a_rollback_cancels_watchers_even_if_the_new_list_takes_long() {
     let setup = Setup::new().await;
-    let mut stream = setup.watch(None).await;
-    stream.create(all_from(0)).await;
+    let mut stream = setup.watch_all().await;
     setup.etcd.hold_lists(true);
     setup.etcd.restore(7);
     setup.get("k").await;
@@ -155,8 +147,7 @@ async fn b40_a_rollback_cancels_watchers_even_if_the_new_list_takes_long() {
 #[tokio::test(start_paused = true)]
 async fn b40_a_rollback_below_a_watched_revision_is_detected() {
     let setup = Setup::new().await;
-    let mut stream = setup.watch(None).await;
-    stream.create(all_from(0)).await;
+    let mut stream = setup.watch_all().await;
     assert_eq!(revision(&setup.get("k").await), 3);
     for value in ["v3", "v4", "v5"] {
         setup.etcd.put("k", value);
@@ -175,8 +166,7 @@ async fn b40_a_rollback_below_a_watched_revision_is_detected() {
 async fn b40_after_an_outage_the_mirror_continues_only_with_the_same_history() {
     for is_restored in [false, true] {
         let setup = Setup::new().await;
-        let mut stream = setup.watch(None).await;
-        stream.create(all_from(0)).await;
+        let mut stream = setup.watch_all().await;
         setup.etcd.set_down(true);
         sleep(Duration::from_secs(5)).await;
         if is_restored {
@@ -325,8 +315,7 @@ async fn b40_a_rollback_is_handled_while_the_keys_do_not_fit() {
 #[tokio::test(start_paused = true)]
 async fn a_mirror_whose_watch_is_refused_ends_its_streams_and_returns_later() {
     let setup = Setup::new().await;
-    let mut stream = setup.watch(None).await;
-    stream.create(all_from(0)).await;
+    let mut stream = setup.watch_all().await;
     setup.etcd.refuse_watchers(true);
     setup.etcd.break_streams();
     assert_eq!(stream.try_next().await.unwrap_err().0, 14);
@@ -343,8 +332,7 @@ async fn the_comparison_after_an_outage_ends_under_a_rate_limit() {
     let setup = Setup::new().await;
     setup.etcd.put_all((0..20).map(|number| number.to_string()), "v");
     setup.get("k").await;
-    let mut stream = setup.watch(None).await;
-    stream.create(all_from(0)).await;
+    let mut stream = setup.watch_all().await;
     setup.etcd.set_down(true);
     setup.etcd.break_streams();
     sleep(Duration::from_secs(15)).await;
@@ -360,8 +348,7 @@ async fn the_comparison_after_an_outage_ends_under_a_rate_limit() {
 #[tokio::test(start_paused = true)]
 async fn b40_watchers_end_as_compacted_if_a_limit_prevents_the_comparison_after_an_outage() {
     let setup = Setup::new().await;
-    let mut stream = setup.watch(None).await;
-    stream.create(all_from(0)).await;
+    let mut stream = setup.watch_all().await;
     setup.etcd.set_down(true);
     setup.etcd.break_streams();
     sleep(Duration::from_secs(15)).await;

@@ -318,8 +318,7 @@ async fn b35_a_watch_is_refused_with_etcds_own_reasons() {
 #[tokio::test(start_paused = true)]
 async fn without_a_user_of_its_own_the_gateway_mirrors_nothing_once_auth_is_enabled() {
     let setup = Setup::new().await;
-    let mut stream = setup.watch(None).await;
-    stream.create(all_from(0)).await;
+    let mut stream = setup.watch_all().await;
     setup.etcd.enable_auth(&[("alice", &[key("k")])]);
     let (code, text) = setup.range(&get("k"), None).await.unwrap_err();
     assert_eq!((code, text.as_str()), NOBODY, "at once");
@@ -340,15 +339,13 @@ async fn b33_a_gateway_is_not_mirrored_while_it_has_namespaces() {
     let (sidecar, registry) = local_gateway(&config, central.api());
     let setup = Setup { etcd, api: sidecar.api(), gateway: sidecar, registry };
     setup.serving().await;
-    let mut stream = setup.watch(None).await;
-    stream.create(all_from(0)).await;
+    let mut stream = setup.watch_all().await;
 
     let namespaces = "  namespaces:\n    - {name: team, subjects: ['*'], prefix: team/}\n";
     central.admission().set_policy(crate::admission::policy(namespaces));
     assert_eq!(value(&setup.get("k").await), "inside");
     assert_eq!(stream.try_next().await.unwrap_err().0, 14, "the client resumes its watch at the upstream");
-    let mut stream = setup.watch(None).await;
-    stream.create(all_from(0)).await;
+    let mut stream = setup.watch_all().await;
     setup.etcd.put("k", "foreign");
     setup.etcd.put("team/k", "own");
     assert_eq!(stream.events(1).await, ["5 k own"]);

@@ -35,8 +35,7 @@ async fn the_upstream_is_asked_for_fragments_only_for_a_very_long_response() {
 #[tokio::test(start_paused = true)]
 async fn new_events_come_in_responses_that_any_client_accepts_after_a_lag() {
     let setup = Setup::new().await;
-    let mut stream = setup.watch(None).await;
-    stream.create(all_from(0)).await;
+    let mut stream = setup.watch_all().await;
     // First the mirror lags behind, and then its client.
     setup.etcd.break_streams();
     sleep(Duration::from_millis(1)).await;

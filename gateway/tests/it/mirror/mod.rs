@@ -122,6 +122,13 @@ impl Setup {
     async fn watch(&self, token: Option<&str>) -> Stream {
         Stream::open(&self.api, token).await
     }
+
+    /// Opens a stream with one watcher of all keys, from the present on.
+    async fn watch_all(&self) -> Stream {
+        let mut stream = self.watch(None).await;
+        stream.create(all_from(0)).await;
+        stream
+    }
 }
 
 /// Returns the value of the first key in a response.

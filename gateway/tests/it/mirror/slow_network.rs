@@ -52,8 +52,7 @@ async fn a_list_may_take_long_while_its_bytes_arrive() {
 #[tokio::test(start_paused = true)]
 async fn a_large_event_may_take_long_while_its_bytes_arrive() {
     let setup = behind_a_slow_network(FakeEtcd::new()).await;
-    let mut stream = setup.watch(None).await;
-    stream.create(all_from(0)).await;
+    let mut stream = setup.watch_all().await;
     let revision = setup.etcd.put("k", &"v".repeat(8 * SPEED));
     sleep(Duration::from_secs(9)).await;
     assert_eq!(stream.next().await.events[0].kv.as_ref().map(|kv| kv.mod_revision), Some(revision));

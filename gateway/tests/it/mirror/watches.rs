@@ -258,8 +258,7 @@ async fn b17_a_start_in_the_future_is_waited_for() {
 #[tokio::test(start_paused = true)]
 async fn b13_progress_follows_acknowledged_writes() {
     let setup = Setup::new().await;
-    let mut stream = setup.watch(None).await;
-    stream.create(all_from(0)).await;
+    let mut stream = setup.watch_all().await;
     let written = setup.put("k", "v3").await;
     let union = RequestUnion::ProgressRequest(pb::WatchProgressRequest {});
     stream.writer.send(pb::WatchRequest { request_union: Some(union) }.encode_to_vec()).await;
@@ -272,8 +271,7 @@ async fn b13_progress_follows_acknowledged_writes() {
 #[tokio::test(start_paused = true)]
 async fn b24_a_half_closed_stream_keeps_its_watchers() {
     let setup = Setup::new().await;
-    let mut stream = setup.watch(None).await;
-    stream.create(all_from(0)).await;
+    let stream = setup.watch_all().await;
     let Stream { writer, reader } = stream;
     drop(writer);
     let (writer, _body) = Writer::new();
@@ -285,8 +283,7 @@ async fn b24_a_half_closed_stream_keeps_its_watchers() {
 #[tokio::test(start_paused = true)]
 async fn b09_events_of_one_upstream_response_arrive_in_one_response() {
     let setup = Setup::new().await;
-    let mut stream = setup.watch(None).await;
-    stream.create(all_from(0)).await;
+    let mut stream = setup.watch_all().await;
     setup.etcd.set_mute(true);
     setup.etcd.put_often("k", 12);
     setup.etcd.break_streams();
