@@ -1,8 +1,9 @@
 //! HTTP/1.1 for JSON clients, browsers and probes. A connection serves one request after another.
 //!
 //! The server accepts what Go's HTTP server accepts, because etcd uses that one; [`head`] parses requests as leniently.
-//! A client may half-close its connection right after a request and still gets the response. If it closes later, it has
-//! given up, and its call is cancelled. An idle connection stays open until the listener closes it.
+//! A client may half-close its connection right after a request and still gets the response. If it closes later, or
+//! has asked for a lock, it has given up, and its call is cancelled. An idle connection stays open until the listener
+//! closes it.
 
 mod head;
 mod input;
@@ -41,12 +42,14 @@ use crate::{Body, BoxError, rewind::Rewind};
 /// sending a response would show this.
 const HALF_CLOSED: Duration = Duration::from_secs(10);
 /// How soon after its request a client must close its side for that to count as a half-close. A later close cancels the
-/// call, so that no lock goes to a client that has stopped waiting for it.
+/// call.
 const HALF_CLOSE_DELAY_MAX: Duration = Duration::from_millis(50);
-/// Unread bytes of a body that are read and dropped, so that the connection can serve another request.
-const UNWANTED_MAX: usize = 256 << 10;
-/// How long a client may take to send such a rest, or to read the last response before the connection is closed.
-const LAST_WORDS: Duration = Duration::from_secs(1);
+/// The longest unread rest of a body after which the connection serves another request.
+const UNREAD_MAX: u64 = 256 << 10;
+/// How long the rest of a body is read and dropped. Many clients read the response only after they have sent it all.
+const DISCARD_MAX: Duration = Duration::from_secs(30);
+/// How long a client may pause in such a rest, or take to read the last response before the connection is closed.
+const LINGER: Duration = Duration::from_secs(1);
 
 /// The connection after a request has upgraded it to another protocol.
 pub(crate) type Upgraded = Rewind<Box<dyn Stream>>;
@@ -119,19 +122,22 @@ where
             sender
         });
         let whole = input.begin(length);
+        let may_half_close = !takes_lock(request.uri().path());
+        if !may_half_close && futures::poll!(std::future::poll_fn(|cx| input.poll_end(cx))).is_ready() {
+            return Err(client_closed());
+        }
         let exchange = Arc::new(OpenExchange::new(input, is_expecting));
         let body = match whole {
             Some(data) if data.is_empty() => Body::empty(),
             Some(data) => Body::full(data),
             None => Body::new(UnreadBody(Arc::clone(&exchange))),
         };
-        let mut answering = ResponseWait { exchange: &exchange, output: &mut output, half_closed_until: None };
+        let mut answering =
+            ResponseWait { exchange: &exchange, output: &mut output, may_half_close, half_closed_until: None };
         let response = answering.wait(handler(request.map(|()| body))).await?;
         is_leaving |= leaving.notified().now_or_never().is_some();
         let (head, mut body) = response.into_parts();
-        if is_leaving || exchange.is_expecting() {
-            // The client still waits for `100 Continue`, so it may send its body or leave it out. The next request
-            // could not be found then.
+        if is_leaving || !exchange.can_skip_rest(body.size_hint().exact().is_none()) {
             answering.output.is_lasting = false;
         }
         answering.output.head(&head, &body);
@@ -160,28 +166,38 @@ where
         drop(body);
         output.flush().await?;
         input = exchange.take();
-        if !output.is_lasting || !is_rest_read(&mut input).await {
+        if !output.is_lasting || !discard_body(&mut input).await {
             output.shutdown().await?;
+            if !output.is_lasting {
+                discard_body(&mut input).await;
+            }
             linger(&mut input).await;
             return Ok(());
         }
     }
 }
 
-/// Reads and drops the rest of a body if it is short. Returns true if another request can follow.
-async fn is_rest_read<S: AsyncRead + Unpin>(input: &mut Input<S>) -> bool {
+/// Returns true for the paths of Lock and Campaign. A lock that goes to a client that has left blocks all others until
+/// its lease ends. After a stall or a load balancer's queue, such a client looks like one that has half-closed.
+fn takes_lock(path: &str) -> bool {
+    path.ends_with("/lock/lock") || path.ends_with("/election/campaign")
+}
+
+fn client_closed() -> io::Error {
+    io::Error::new(io::ErrorKind::UnexpectedEof, "the client closed the connection")
+}
+
+/// Reads and drops the rest of a body. Returns true if it has reached the end, so that another request can follow.
+async fn discard_body<S: AsyncRead + Unpin>(input: &mut Input<S>) -> bool {
     let read = async {
-        let mut len = 0;
-        while len <= UNWANTED_MAX {
-            match std::future::poll_fn(|cx| input.poll_data(cx)).await {
-                Ok(Some(data)) => len += data.len(),
-                Ok(None) => return true,
-                Err(_) => return false,
+        while let Ok(Ok(data)) = timeout(LINGER, std::future::poll_fn(|cx| input.poll_data(cx))).await {
+            if data.is_none() {
+                return true;
             }
         }
         false
     };
-    timeout(LAST_WORDS, read).await.unwrap_or(false)
+    timeout(DISCARD_MAX, read).await.unwrap_or(false)
 }
 
 /// Reads until the client has closed its side. If the server closed the connection with unread data, the client's
@@ -195,7 +211,7 @@ async fn linger<S: AsyncRead + Unpin>(input: &mut Input<S>) {
             }
         }
     };
-    let _ = timeout(LAST_WORDS, rest).await;
+    let _ = timeout(LINGER, rest).await;
 }
 
 /// A request whose response is being made. The connection and the reader of the body share it.
@@ -235,8 +251,14 @@ impl<S: AsyncRead + Unpin> OpenExchange<S> {
         OpenExchange { reading: Mutex::new(Some(reading)), connection: AtomicWaker::new() }
     }
 
-    fn is_expecting(&self) -> bool {
-        self.reading.lock().as_ref().is_some_and(|reading| reading.is_expecting)
+    /// Returns true if another request may follow the unread rest of the body. The response's head must say so, or the
+    /// client would send that request on a connection that closes.
+    fn can_skip_rest(&self, is_streamed_response: bool) -> bool {
+        // A client that still waits for `100 Continue` may send its body or leave it out. The handler of a streamed
+        // response may still read its chunks.
+        self.reading.lock().as_ref().is_some_and(|reading| {
+            !reading.is_expecting && reading.input.left().map_or(is_streamed_response, |left| left <= UNREAD_MAX)
+        })
     }
 
     fn take(&self) -> Input<S> {
@@ -313,6 +335,7 @@ impl<S> Drop for UnreadBody<S> {
 struct ResponseWait<'c, S> {
     exchange: &'c OpenExchange<S>,
     output: &'c mut Output<S>,
+    may_half_close: bool,
     /// The time until which a client that has half-closed its connection may wait.
     half_closed_until: Option<Instant>,
 }
@@ -328,12 +351,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ResponseWait<'_, S> {
                 part = &mut part => return Ok(part),
                 event = std::future::poll_fn(|cx| self.exchange.poll_event(cx)), if until.is_none() => match event? {
                     ExchangeEvent::Continue => self.output.send_continue().await?,
-                    ExchangeEvent::HalfClosed => self.half_closed_until = Some(Instant::now() + HALF_CLOSED),
-                    ExchangeEvent::Closed => break,
+                    ExchangeEvent::HalfClosed if self.may_half_close => {
+                        self.half_closed_until = Some(Instant::now() + HALF_CLOSED);
+                    }
+                    ExchangeEvent::HalfClosed | ExchangeEvent::Closed => break,
                 },
                 () = sleep_until(until.unwrap_or_else(Instant::now)), if until.is_some() => break,
             }
         }
-        Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the client closed the connection"))
+        Err(client_closed())
     }
 }

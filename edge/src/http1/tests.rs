@@ -127,6 +127,33 @@ async fn a_call_is_cancelled_as_soon_as_its_client_gives_up() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn no_lock_goes_to_a_client_that_has_closed_its_side() {
+    for path in ["/v3/lock/lock", "/v3beta/election/campaign"] {
+        for (closes_after, expected_calls) in [(None, 0), (Some(Duration::from_millis(20)), 1)] {
+            let (mut client, server) = duplex(1 << 10);
+            client
+                .write_all(format!("POST {path} HTTP/1.1\r\nContent-Length: 2\r\n\r\n{{}}").as_bytes())
+                .await
+                .unwrap();
+            let close = async {
+                if let Some(delay) = closes_after {
+                    tokio::time::sleep(delay).await;
+                }
+                client.shutdown().await.unwrap();
+            };
+            let mut calls = 0;
+            let wait_for_lock = |_| {
+                calls += 1;
+                tokio::time::sleep(Duration::from_secs(1)).map(|()| Response::new(Body::empty()))
+            };
+            let leaving = Notify::new();
+            let ((), served) = tokio::join!(biased; close, serve(server, b"", WAIT_MAX, &leaving, wait_for_lock));
+            assert_eq!((served.unwrap_err().kind(), calls), (io::ErrorKind::UnexpectedEof, expected_calls), "{path}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_call_that_does_not_read_its_body_is_cancelled_too() {
     for (path, rest) in [("/never", ""), ("/never", "0\r\n\r\n"), ("/endless", "")] {
         let (mut client, serving, _leaving) = connect();
@@ -240,7 +267,27 @@ async fn an_unread_body_is_skipped_or_closes_the_connection() {
         let said = String::from_utf8(said).unwrap();
         assert!(said.starts_with("HTTP/1.1 403 "), "{said}");
         assert_eq!(said.ends_with("\r\n\r\nhi"), is_lasting, "{said}");
+        let (first_head, _) = said.split_once("\r\n\r\n").unwrap();
+        assert_eq!(first_head.contains("connection: close"), !is_lasting, "{said}");
         let _ = sending.await.unwrap();
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_refused_upload_may_go_on_for_a_limited_time() {
+    let piece = "x".repeat(0x10000);
+    for (framing, piece) in
+        [("Content-Length: 1000000000", piece.clone()), ("Transfer-Encoding: chunked", format!("10000\r\n{piece}\r\n"))]
+    {
+        let (mut client, _serving, _leaving) = connect();
+        client.write_all(format!("POST /refused HTTP/1.1\r\n{framing}\r\n\r\n").as_bytes()).await.unwrap();
+        let began = Instant::now();
+        while client.write_all(piece.as_bytes()).await.is_ok() {
+            tokio::time::sleep(Duration::from_millis(300)).await;
+        }
+        assert_eq!(began.elapsed().as_secs(), (DISCARD_MAX + LINGER).as_secs(), "{framing}");
+        let said = until(&mut client, "no").await;
+        assert!(said.starts_with("HTTP/1.1 403 ") && said.contains("connection: close"), "{said}");
     }
 }
 
