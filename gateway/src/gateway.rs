@@ -121,7 +121,7 @@ impl Gateway {
         }
     }
 
-    /// Accepts no new calls, ends streams, and lets unary calls finish for at most `grace`. Returns whether all calls
+    /// Ends streams, refuses new ones, and lets unary calls finish for at most `grace`. Returns whether all calls
     /// ended.
     ///
     /// The listener sends GOAWAY to the clients' connections.

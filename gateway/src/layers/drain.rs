@@ -1,15 +1,11 @@
 //! Shuts down the gateway without breaking open unary calls.
 //!
-//! This layer accepts no new calls, and lets unary calls finish. Streams and waits for locks have no end of their own,
-//! so the layer ends them, and their clients connect elsewhere. The listener tells clients to close their connections
-//! (GOAWAY).
+//! Streams and waits for locks have no end of their own. So this layer ends them and refuses new ones, and their
+//! clients connect elsewhere. Other unary calls still pass: the listener tells clients to leave (GOAWAY), and they have
+//! sent these calls before they knew.
 
 use std::{
     pin::Pin,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
     task::{Context, Poll},
     time::Duration,
 };
@@ -35,9 +31,6 @@ const LOCK_GRACE: Duration = Duration::from_millis(250);
 /// Starts the shutdown. The layer and the gateway share it.
 #[derive(Clone, Debug)]
 pub(crate) struct DrainSwitch {
-    /// True if no new calls are accepted. Every call reads this flag, so it is separate from `started`, which has a
-    /// lock.
-    is_closed: Arc<AtomicBool>,
     /// Tells open streams to end.
     started: watch::Sender<bool>,
     /// Used to count open calls.
@@ -47,17 +40,16 @@ pub(crate) struct DrainSwitch {
 impl DrainSwitch {
     /// Creates a switch that is off.
     pub(crate) fn new(metrics: Metrics) -> DrainSwitch {
-        DrainSwitch { is_closed: Arc::default(), started: watch::Sender::default(), metrics }
+        DrainSwitch { started: watch::Sender::default(), metrics }
     }
 
-    /// Accepts no new calls, and waits for the open ones for at most `grace`.
+    /// Ends all streams, and waits for the open calls for at most `grace`.
     ///
     /// Returns whether all calls ended.
     pub(crate) async fn drain(&self, grace: Duration) -> bool {
-        self.is_closed.store(true, Ordering::SeqCst);
         self.started.send_replace(true);
         let ended = async {
-            // Wait before the first check. Calls that did not see the flag in time are counted by then.
+            // Wait before the first check. Calls that are just arriving are counted by then.
             loop {
                 time::sleep(POLL_INTERVAL).await;
                 if self.metrics.in_flight() == 0 {
@@ -93,12 +85,12 @@ impl<S> DrainLayer<S> {
 
 impl<S: Handler> Handler for DrainLayer<S> {
     async fn handle(&self, call: Box<Call>) -> Result<Box<Response>, CallFailure> {
-        if self.draining.is_closed.load(Ordering::SeqCst) {
-            return Err(CallFailure::Draining);
-        }
         let is_unary = call.method.shape == Shape::Unary;
         if is_unary && !call.method.rpc.waits_for_clients() {
             return self.inner.handle(call).await;
+        }
+        if *self.draining.started.borrow() {
+            return Err(CallFailure::Draining);
         }
         let mut stop = self.draining.started();
         if is_unary {

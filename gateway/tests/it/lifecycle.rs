@@ -267,7 +267,7 @@ async fn g12_a_gateway_that_is_its_own_endpoint_notices() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn draining_finishes_calls_ends_streams_and_takes_nothing_new() {
+async fn draining_finishes_calls_ends_streams_and_takes_no_new_streams_or_locks() {
     let setup = Setup::new(1).await;
     setup.fakes[0].then(FakeAction::Echo);
     let (_writer, mut watch) = echoed_watch(&setup.gateway.api()).await;
@@ -284,8 +284,13 @@ async fn draining_finishes_calls_ends_streams_and_takes_nothing_new() {
     let gateway = setup.gateway.clone();
     let draining = tokio::spawn(async move { gateway.drain(Duration::from_secs(30)).await });
     sleep(Duration::from_millis(10)).await;
-    let refused = call(&setup.gateway.api(), request(PUT, "late")).await;
-    assert_eq!(refused.status(), (14, "there is no connection available".into()));
+    let api = setup.gateway.api();
+    setup.fakes[0].then(FakeAction::Slow(Duration::ZERO, "in transit"));
+    assert_eq!(call(&api, request(PUT, "p")).await.messages, ["in transit"]);
+    let lock = call(&api, request("/v3lockpb.Lock/Lock", "")).await;
+    assert_eq!(lock.status(), (14, "there is no connection available".into()));
+    let watch = call(&api, request("/etcdserverpb.Watch/Watch", "")).await;
+    assert_eq!(watch.status(), (14, "etcdserver: server stopped".into()));
     assert_eq!(watching.await.unwrap(), (14, "etcdserver: server stopped".into()));
     assert_eq!(put.await.unwrap().messages, ["late"]);
     assert!(draining.await.unwrap(), "all ended");
