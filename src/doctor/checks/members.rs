@@ -300,5 +300,14 @@ pub(super) fn versions(facts: &Facts) -> Finding {
         let evidence = format!("members differ: {evidence}{}; {upgrade}", faulty.collect::<String>());
         return warn("versions", evidence, ctl(facts, "endpoint status -w table"));
     }
-    pass("versions", evidence + &coverage(facts))
+    let advice = found.first().and_then(|version| patch_advice(Version::parse(version)?));
+    pass("versions", evidence + &coverage(facts) + &advice.unwrap_or_default())
+}
+
+/// Names the worst fault of a release that its newest patch release repairs.
+fn patch_advice(release: Version) -> Option<String> {
+    let patched = releases::upgrade_of(release).filter(|newer| newer.minor == release.minor)?;
+    let worst =
+        releases::faults(release).find(|fault| releases::faults(patched).all(|kept| kept.what != fault.what))?;
+    Some(format!("; this release {}, which {patched} repairs", worst.what))
 }

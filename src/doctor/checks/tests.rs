@@ -470,6 +470,11 @@ fn old_and_mixed_versions_are_found() {
     assert_eq!(verdict("versions", version("3.3.10")), CheckStatus::Fail);
     assert_eq!(verdict("versions", version("3.5.1")), CheckStatus::Warn);
     assert_eq!(verdict("versions", version("3.4.23")), CheckStatus::Pass);
+    assert_eq!(
+        found("versions", version("3.5.9")).evidence,
+        "3.5.9; this release can corrupt its data if a snapshot arrives during a defragmentation, which 3.5.33 repairs"
+    );
+    assert_eq!(found("versions", version("3.5.33")).evidence, "3.5.33");
     let mixed = found("versions", |facts| status(facts).version = "3.6.11".to_owned());
     let said = "members differ: 3.6.11, 3.7.1; a member of 3.6.11 lists a learner as a voter once its URLs are changed, accepts";
     assert!(mixed.verdict == CheckStatus::Warn && mixed.evidence.starts_with(said), "{}", mixed.evidence);
