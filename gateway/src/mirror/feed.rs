@@ -11,8 +11,8 @@
 //!   the mirror.
 //! - The upstream has compacted that revision, or violates the watch protocol: the mirror serves nothing until it is
 //!   listed again. Then watches continue where they were.
-//! - The upstream was restored to an older state, is another cluster, or has other keys than the mirror: the same, but
-//!   every watch ends as compacted.
+//! - The upstream was restored to an older state, is another cluster, has other keys than the mirror, or may have
+//!   omitted a delete: the same, but every watch ends as compacted.
 //! - The history takes too long to load, or does not fit: the keys are listed at the current revision instead. The
 //!   mirror has served nothing yet.
 //! - The mirror lags for too long: it is listed again. Then watches continue where they were.
@@ -35,7 +35,6 @@ pub(super) mod watch_protocol;
 
 use std::{sync::Arc, time::Duration};
 
-use bytes::Bytes;
 use forebay_keyspace::mirror::{Desync, Mirror, MirrorLoader, Ranges};
 use forebay_proto::{
     Error,
@@ -48,7 +47,7 @@ use self::{
     error::FeedError,
     file::{FileError, MirrorDir, MirrorFile, SavedMirror},
     tail::BEHIND,
-    watch_protocol::supports_prefixes,
+    watch_protocol::sends_every_delete,
 };
 use super::{
     config::MirrorConfig,
@@ -190,7 +189,9 @@ impl MirrorFeed {
                     self.is_contradicted = true;
                     self.state.forget();
                 }
-                FeedError::Audit | FeedError::Desync(Desync::Unknown { .. } | Desync::Discontinuous { .. }) => {
+                FeedError::Audit
+                | FeedError::OmittedDelete
+                | FeedError::Desync(Desync::Unknown { .. } | Desync::Discontinuous { .. }) => {
                     self.is_contradicted = true;
                 }
                 FeedError::TooLarge if self.scope == MirrorScope::All && !self.config.prefixes.is_empty() => {
@@ -403,7 +404,7 @@ impl MirrorFeed {
         self.history_end = (begin < present).then_some(present);
         let load = match self.list_at(begin).await {
             Err(FeedError::Compacted) if begin < present => {
-                let key = self.ranges().iter().next().map_or_else(Bytes::new, |range| range.key_and_range_end().0);
+                let key = tail::first_key(&self.ranges());
                 let oldest = compacted_revision(&self.state.caller, self.gateway_user.identity(), key, begin).await;
                 self.list_at(oldest.map_or(present, |oldest| oldest.clamp(begin, present))).await?
             }
@@ -472,10 +473,10 @@ async fn can_mirror_prefixes(state: &MirrorState, identity: &CallerIdentity) -> 
         time::sleep(PAUSE).await;
     }
     if let Some(version) = state.caller.upstream().version() {
-        return Ok(supports_prefixes(version));
+        return Ok(sends_every_delete(version));
     }
     match state.caller.unary::<StatusResponse>(STATUS, &StatusRequest {}, identity, VERSION_WAIT_MAX).await {
-        Ok(status) => Ok(supports_prefixes(version::parse(&status.version))),
+        Ok(status) => Ok(sends_every_delete(version::parse(&status.version))),
         // The releases that are too old tell their status to everyone.
         Err(denied) if denied.message() == Error::PermissionDenied.message() => Ok(true),
         Err(failed) => Err(failed.into()),

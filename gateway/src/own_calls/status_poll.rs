@@ -20,10 +20,9 @@ pub(crate) async fn run(upstream: &Upstream, gateway_client: &GatewayClient) {
     loop {
         if pool.probed_statuses().is_empty() {
             match gateway_client.unary(STATUS, &StatusRequest {}, STATUS_INTERVAL).await {
-                Ok(status) => pool.set_fallback_status(Some(status)),
                 // Another member may respond next time.
                 Err(status) if status.code() == Code::Unavailable => {}
-                Err(_) => pool.set_fallback_status(None),
+                answer => pool.set_fallback_status(answer),
             }
         }
         time::sleep(STATUS_INTERVAL).await;

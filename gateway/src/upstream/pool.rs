@@ -1,17 +1,21 @@
 //! The handle of all connections to a cluster: it starts them and reports their health. Calls enter at `forward`.
 
 use std::{
-    sync::{Arc, atomic::AtomicUsize},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicUsize, Ordering},
+    },
     time::Duration,
 };
 
 use arc_swap::ArcSwapOption;
-use forebay_proto::etcdserverpb::StatusResponse;
+use forebay_proto::{Error, etcdserverpb::StatusResponse};
 use http::HeaderValue;
 use tokio::{
     sync::{Semaphore, watch},
     task::JoinSet,
 };
+use tonic::Status;
 
 use super::{
     Address, Connector, EndpointHealth,
@@ -33,6 +37,8 @@ pub(super) struct PoolState {
     pub(super) endpoints: EndpointList,
     /// Status that a member returned to the gateway's own user. See [`Pool::set_fallback_status`].
     fallback_status: ArcSwapOption<StatusResponse>,
+    /// True if a member has refused its status to the gateway's own user, because that is not root.
+    pub(super) is_status_restricted: AtomicBool,
     /// Position at which the next call begins its search for an endpoint.
     pub(super) next: AtomicUsize,
     /// Index of the endpoint that gets member-specific calls. It changes only when that endpoint cannot be reached,
@@ -80,6 +86,7 @@ impl Pool {
         Pool(Arc::new(PoolState {
             endpoints: EndpointList::new(context, addresses),
             fallback_status: ArcSwapOption::empty(),
+            is_status_restricted: AtomicBool::new(false),
             next: AtomicUsize::new(0),
             chosen: AtomicUsize::new(0),
             changed,
@@ -122,9 +129,11 @@ impl Pool {
         self.health().into_iter().filter_map(|(_, health)| health?.status.clone()).collect()
     }
 
-    /// Stores the status that a member returned to the gateway's own user.
-    pub(crate) fn set_fallback_status(&self, status: Option<StatusResponse>) {
-        self.0.fallback_status.store(status.map(Arc::new));
+    /// Stores the answer to a status request of the gateway's own user.
+    pub(crate) fn set_fallback_status(&self, answer: Result<StatusResponse, Status>) {
+        let is_denied = answer.as_ref().is_err_and(|error| error.message() == Error::PermissionDenied.message());
+        self.0.is_status_restricted.store(is_denied, Ordering::Relaxed);
+        self.0.fallback_status.store(answer.ok().map(Arc::new));
     }
 
     /// Returns why no endpoint takes calls, and what to do about it; `None` if one does.

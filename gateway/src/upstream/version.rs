@@ -1,9 +1,13 @@
 //! The release of the upstream, which decides what the gateway may ask of it.
 
+use std::sync::atomic::Ordering;
+
 use super::Upstream;
 
 /// The first etcd release with RangeStream.
 const STREAMS_SINCE: (u32, u32, u32) = (3, 7, 0);
+/// The version that is assumed for a member that tells its status only to root. Older releases tell it to everyone.
+const RESTRICTED_STATUS_SINCE: (u32, u32, u32) = (3, 5, 16);
 
 impl Upstream {
     /// Returns the lowest version of the reachable members, as `(major, minor, patch)`.
@@ -13,7 +17,8 @@ impl Upstream {
             // The member in this process is part of this build.
             Upstream::Local(_) => return Some((3, 7, 0)),
         };
-        pool.statuses().iter().map(|status| parse(&status.version)).min()
+        let lowest = pool.statuses().iter().map(|status| parse(&status.version)).min();
+        lowest.or_else(|| pool.0.is_status_restricted.load(Ordering::Relaxed).then_some(RESTRICTED_STATUS_SINCE))
     }
 
     /// Returns whether every member supports RangeStream.

@@ -40,6 +40,9 @@ pub(crate) enum FeedError {
     /// The upstream has compacted the next revision.
     #[error("the upstream has compacted the next revision that the mirror needs")]
     Compacted,
+    /// The upstream has compacted at the next revision, and its release then omits the deletes of that revision.
+    #[error("etcd may have omitted a delete from the watch after a compaction; 3.4.34 and 3.5.16 repair this")]
+    OmittedDelete,
     /// The upstream violated the watch protocol.
     #[error("{0}")]
     Fault(ProtocolViolation),
@@ -71,7 +74,7 @@ impl FeedError {
             FeedError::File(_) => "file",
             FeedError::TooOld => "too_old",
             FeedError::Namespaces => "namespaces",
-            FeedError::Compacted => "compacted",
+            FeedError::Compacted | FeedError::OmittedDelete => "compacted",
             FeedError::Fault(fault) => fault.reason(),
             FeedError::Desync(desync) => desync.reason(),
             FeedError::Audit => "audit",

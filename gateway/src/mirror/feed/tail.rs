@@ -11,7 +11,8 @@ use bytes::Bytes;
 use forebay_keyspace::mirror::{Mirror, Ranges};
 use forebay_proto::{
     KeyRange,
-    etcdserverpb::{WatchCreateRequest, WatchResponse},
+    etcdserverpb::{RangeRequest, RangeResponse, WatchCreateRequest, WatchResponse},
+    methods::RANGE,
     mvccpb::Event,
 };
 use futures::future::BoxFuture;
@@ -26,7 +27,7 @@ use super::{
     error::{FeedError, is_limited},
     file::MirrorFile,
     resume::has_same_history,
-    watch_protocol::{MirrorChange, ProtocolViolation, WatchError, WatchProtocol, supports_prefixes},
+    watch_protocol::{MirrorChange, ProtocolViolation, WatchError, WatchProtocol, sends_every_delete},
 };
 use crate::{
     mirror::{
@@ -228,7 +229,7 @@ impl WatchTail<'_> {
         let opened = Instant::now();
         self.last_event_at = opened;
         let mut progress_requested = false;
-        let mut buffered = 0;
+        let (mut buffered, mut is_replay) = (0, false);
         let trim_delay = if self.file.is_some() { TRIM_DELAY_WITH_FILE } else { TRIM_PAUSE };
         let mut trim_at = None;
         loop {
@@ -244,10 +245,14 @@ impl WatchTail<'_> {
             let ended = tokio::select! {
                 rollback = next_rollback(&mut rollbacks) => Err(FeedError::Rollback(rollback).into()),
                 reply = replies.next() => match reply {
-                    Ok(ResponsePart::Message(message)) => fragments(message).try_for_each(|fragment| {
-                        let (response, _) = fragment.ok_or(FeedError::Fault(ProtocolViolation::Malformed))?;
-                        self.receive(&mut protocol, response, &mut progress_requested)
-                    }),
+                    Ok(ResponsePart::Message(message)) => async {
+                        for fragment in fragments(message) {
+                            let (response, _) = fragment.ok_or(FeedError::Fault(ProtocolViolation::Malformed))?;
+                            self.check_replay(&response, &mut is_replay).await?;
+                            self.receive(&mut protocol, response, &mut progress_requested)?;
+                        }
+                        Ok(())
+                    }.await,
                     Ok(ResponsePart::End(trailers)) => {
                         let status = response::status(&trailers);
                         tracing::debug!(%status, "the upstream ended the watch");
@@ -319,7 +324,36 @@ impl WatchTail<'_> {
 
     /// Returns true if a mirror of prefixes cannot go on, for example because an upgrade of etcd was rolled back.
     fn is_upstream_too_old(&self) -> bool {
-        !self.ranges.is_all() && !self.state.caller.upstream().version().is_none_or(supports_prefixes)
+        !self.ranges.is_all() && !self.state.caller.upstream().version().is_none_or(sends_every_delete)
+    }
+
+    /// Fails if an older etcd replays a revision at which it has compacted. It then omits the deletes, and the puts of
+    /// the same transaction would hide that.
+    ///
+    /// `is_replay` is true from the creation of a watcher in the past until its first events. The check is made both
+    /// times, because a revision with only deletes has no events, and the compaction may come in between.
+    async fn check_replay(&self, response: &WatchResponse, is_replay: &mut bool) -> Result<(), StreamEnd> {
+        let (caller, identity, revision) = (&self.state.caller, self.gateway_user.identity(), self.mirror.revision());
+        if response.created {
+            *is_replay = self.ranges.is_all()
+                && response.header.is_some_and(|header| header.revision > revision)
+                && !caller.upstream().version().is_some_and(sends_every_delete);
+        }
+        if !*is_replay || response.canceled {
+            return Ok(());
+        }
+        *is_replay = response.events.is_empty();
+        let key = first_key(&self.ranges);
+        let read = RangeRequest { key: key.clone(), revision, count_only: true, ..Default::default() };
+        match caller.unary::<RangeResponse>(RANGE, &read, identity, OPEN_MAX).await.map_err(FeedError::from) {
+            Ok(_) => Ok(()),
+            Err(FeedError::Compacted) => match compacted_revision(caller, identity, key, revision).await {
+                // The stream's next message reports this compaction.
+                Some(compacted) if compacted > revision + 1 && response.created => Ok(()),
+                _ => Err(FeedError::OmittedDelete.into()),
+            },
+            Err(_) => Err(StreamEnd::Reopen("unreachable")),
+        }
     }
 
     /// Waits until the upstream answers again, and checks that its history is still that of the mirror.
@@ -482,7 +516,7 @@ impl WatchTail<'_> {
         match FeedError::from(status) {
             FeedError::Compacted => {
                 let identity = self.gateway_user.identity().clone();
-                let key = self.ranges.iter().next().map_or_else(Bytes::new, |range| range.key_and_range_end().0);
+                let key = first_key(&self.ranges);
                 if let Some(revision) = compacted_revision(&self.state.caller, &identity, key, self.oldest()).await {
                     self.mirror.set_compacted(revision);
                 }
@@ -519,6 +553,11 @@ async fn next_rollback(rollbacks: &mut watch::Receiver<Option<Rollback>>) -> Rol
         Ok(rollback) => rollback.expect("waited until it is set"),
         Err(_) => unreachable!("the sender lives in the state, which we hold"),
     }
+}
+
+/// Returns a key that the gateway's user may read.
+pub(super) fn first_key(ranges: &Ranges) -> Bytes {
+    ranges.iter().next().map_or_else(Bytes::new, |range| range.key_and_range_end().0)
 }
 
 /// Returns the range for which the gateway's own rounds check the permission. `None` if the gateway calls anonymously.

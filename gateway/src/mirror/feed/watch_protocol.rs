@@ -248,9 +248,9 @@ pub(crate) fn always_reports_progress(version: (u32, u32, u32)) -> bool {
     version >= (3, 5, 13) || ((3, 4, 31)..(3, 5, 0)).contains(&version)
 }
 
-/// Returns whether members of this version send all that a mirror of prefixes needs. Older releases omit a delete at
-/// the compacted revision, and only a mirror of all keys notices the gap.
-pub(super) fn supports_prefixes(version: (u32, u32, u32)) -> bool {
+/// Returns whether members of this version send the deletes of a compacted revision to a watch that starts there. A
+/// mirror of prefixes needs that, because it cannot notice a missing revision.
+pub(super) fn sends_every_delete(version: (u32, u32, u32)) -> bool {
     version >= (3, 5, 16) || ((3, 4, 34)..(3, 5, 0)).contains(&version)
 }
 

@@ -45,6 +45,9 @@ use crate::{
 const PROGRESS_PAUSE: Duration = Duration::from_millis(100);
 /// Pause between two progress requests once the watch has reached the present.
 const PROGRESS_LATER: Duration = Duration::from_secs(5);
+/// Pause before the first progress request to an older etcd. After a request that comes before the watcher is synced,
+/// which takes 100 ms, it answers none until the next event.
+const PROGRESS_FIRST_OF_OLD: Duration = Duration::from_millis(250);
 /// How often a broken stream is opened again without delivering anything, before the client's stream ends.
 const ATTEMPTS_MAX: u32 = 10;
 /// Pause before a broken stream is opened again.
@@ -144,6 +147,8 @@ impl OpenStream {
         let opening = open(&state.caller, identity, vec![request.clone()]);
         let (requests, replies) = time::timeout(OPEN_MAX, opening).await.ok()?.ok()?;
         let _counted = state.metrics.upstream_watches(1);
+        let is_recent = state.caller.upstream().version().is_some_and(always_reports_progress);
+        let progress_at = Instant::now() + if is_recent { Duration::ZERO } else { PROGRESS_FIRST_OF_OLD };
         Some(OpenStream {
             requests,
             replies,
@@ -151,8 +156,8 @@ impl OpenStream {
             bytes: 0,
             memory_permit: MemoryPermit::default(),
             incoming_permit: None,
-            progress_request_at: Instant::now(),
-            progress_allowed_at: Instant::now(),
+            progress_request_at: progress_at,
+            progress_allowed_at: progress_at,
             _counted,
         })
     }

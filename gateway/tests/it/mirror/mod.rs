@@ -7,6 +7,7 @@ mod faults;
 mod file;
 mod identity;
 mod large_data;
+mod old_releases;
 mod prefixes;
 mod quota_states;
 mod quotas;

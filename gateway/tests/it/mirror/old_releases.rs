@@ -1,0 +1,67 @@
+//! A mirror of all keys in front of etcd releases whose watches have known faults.
+
+use std::sync::Arc;
+
+use pb::request_op::Request::{RequestDeleteRange, RequestPut};
+use tokio::{
+    net::{TcpListener, TcpStream},
+    task::JoinSet,
+};
+
+use super::*;
+use crate::{
+    etcd::{Etcd, connect},
+    gateways::tcp_gateway,
+};
+
+/// Forwards connections to etcd. Dropping the result breaks them.
+fn relay(listener: &Arc<TcpListener>, etcd: &Etcd) -> JoinSet<()> {
+    let (listener, address) = (Arc::clone(listener), etcd.url.trim_start_matches("http://").to_owned());
+    let mut task = JoinSet::new();
+    task.spawn(async move {
+        let mut connections = JoinSet::new();
+        while let Ok((mut client, _)) = listener.accept().await {
+            let mut server = TcpStream::connect(&address).await.unwrap();
+            connections.spawn(async move { tokio::io::copy_bidirectional(&mut client, &mut server).await });
+        }
+    });
+    task
+}
+
+#[tokio::test]
+async fn a_delete_that_etcd_omits_after_a_compaction_ends_watchers_and_is_never_read() {
+    let delete = RequestDeleteRange(pb::DeleteRangeRequest { key: "k".into(), ..Default::default() });
+    let put = RequestPut(pb::PutRequest { key: "other".into(), ..Default::default() });
+    for (release, changes, is_omitted) in [
+        ("3.5", vec![delete.clone(), put.clone()], true),
+        ("3.5", vec![delete.clone()], true),
+        ("3.5.33", vec![delete, put], false),
+    ] {
+        let Some(etcd) = Etcd::start(release).await else { continue };
+        let listener = Arc::new(TcpListener::bind("127.0.0.1:0").await.unwrap());
+        let network = relay(&listener, &etcd);
+        let config = Config { mirror: Some(MirrorConfig::default()), endpoint_sync: None, ..Config::default() };
+        let (gateway, _, registry) = tcp_gateway(&config, &listener.local_addr().unwrap().to_string());
+        let setup = Setup { etcd: FakeEtcd::new(), api: gateway.api(), gateway, registry };
+        setup.serving().await;
+        let mut stream = setup.watch_all().await;
+        let revision = setup.put("k", "v").await + 1;
+        stream.events(1).await;
+
+        drop(network);
+        let direct = connect(&etcd.url).await.unwrap();
+        let success = changes.into_iter().map(|change| pb::RequestOp { request: Some(change) }).collect();
+        let txn = pb::TxnRequest { success, ..Default::default() }.encode_to_vec();
+        let compaction = pb::CompactionRequest { revision, physical: true }.encode_to_vec();
+        for (method, message) in [("Txn", txn), ("Compact", compaction)] {
+            assert_eq!(call(&direct, request(&format!("/etcdserverpb.KV/{method}"), message)).await.status().0, 0);
+        }
+        let _network = relay(&listener, &etcd);
+
+        let next = stream.next().await;
+        assert_eq!((next.compact_revision > 0, next.events.len()), (is_omitted, if is_omitted { 0 } else { 2 }));
+        assert_eq!(setup.metric("forebay_mirror_rebuilds_total", "compacted"), f64::from(is_omitted), "{release}");
+        setup.serving().await;
+        assert_eq!(setup.get("k").await.count, 0, "etcd {release}");
+    }
+}
