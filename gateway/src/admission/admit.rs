@@ -70,7 +70,7 @@ impl<S> AdmitLayer<S> {
 impl<S: Handler> Handler for AdmitLayer<S> {
     async fn handle(&self, mut call: Box<Call>) -> Result<Box<Response>, CallFailure> {
         let rpc = call.method.rpc;
-        let admitted_call = match self.admit(&mut call).await {
+        let mut admitted_call = match self.admit(&mut call).await {
             Ok(admitted_call) => admitted_call,
             Err(AdmissionError::Failed(failure)) => return Err(failure),
             Err(AdmissionError::Refused(response)) => return Ok(response),
@@ -81,7 +81,8 @@ impl<S: Handler> Handler for AdmitLayer<S> {
                 watches::open_stream(&self.inner, &self.admission, self.message_bytes_max, call, admitted_call).boxed();
             return opening.await;
         }
-        let response = self.inner.handle(call).boxed().await?;
+        let response = self.inner.handle(call).boxed().await;
+        let response = response.inspect_err(|failure| admitted_call.record_status(failure.code()))?;
         if rpc == Rpc::Authenticate {
             return admitted_call.settle_login_at_end(response, &self.admission).boxed().await;
         }
