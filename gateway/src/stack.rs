@@ -76,7 +76,7 @@ pub(crate) fn build(
         // Reads large lists in pages, and shares one response between equal lists.
         .layer(layer_fn(|inner| only_if(may_be_paged, PagedListLayer::new(inner, admission))))
         // Gives requests that keep the upstream busy a seat, in fair order.
-        .layer(layer_fn(|inner| SeatLayer::new(inner, admission.clone())))
+        .layer(layer_fn(|inner| SeatLayer::new(inner, admission.clone(), upstream.clone())))
         // Chooses an endpoint, and forwards bytes in both directions. Retries only if that cannot repeat a write.
         .service(upstream.clone());
     Api::new(Stack(stack))

@@ -25,6 +25,8 @@ mod member;
 mod pool;
 pub(crate) mod version;
 
+use std::time::Duration;
+
 use forebay_edge::{Api, Response, trace};
 use futures::FutureExt as _;
 
@@ -36,7 +38,9 @@ pub use self::{
     pool::Pool,
 };
 pub(crate) use self::{
-    forward::direct_call::call_requiring_a_leader, health::liveness::LeaderReport, member::UpstreamMember,
+    forward::{OUTAGE_MIN, direct_call::call_requiring_a_leader},
+    health::liveness::LeaderReport,
+    member::UpstreamMember,
 };
 use crate::request::call::{Call, CallFailure, Handler};
 
@@ -64,6 +68,13 @@ impl Upstream {
             Upstream::Remote(Pool(pool)) => pool.endpoints.load().iter().any(|endpoint| endpoint.is_connected()),
             Upstream::Local(_) => true,
         }
+    }
+
+    /// Returns true if no member is connected, or if calls had to wait for one within this time.
+    pub(crate) fn was_down_within(&self, period: Duration) -> bool {
+        let Upstream::Remote(Pool(pool)) = self else { return false };
+        let seen_at = *pool.outage_seen_at.lock();
+        seen_at.is_some_and(|at| at.elapsed() <= period) || !self.is_connected()
     }
 }
 

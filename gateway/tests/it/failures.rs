@@ -1,6 +1,7 @@
 //! Errors that clients get when the upstream fails, and calls that the upstream must never get twice.
 
 use std::{
+    collections::BTreeSet,
     sync::{
         Arc,
         atomic::{AtomicUsize, Ordering},
@@ -10,6 +11,7 @@ use std::{
 
 use forebay_gateway::Config;
 use forebay_proto::methods::RANGE;
+use futures::future::join_all;
 use h2::Reason;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -392,4 +394,27 @@ async fn overload_reaches_the_client_if_all_members_have_it_or_the_call_may_have
         assert_eq!(answer.status(), (8, "etcdserver: too many requests".into()));
         assert_eq!(setup.calls_received(), sent, "{path}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn calls_that_get_no_seat_because_of_an_outage_may_be_retried() {
+    let setup = Setup::new(1).await;
+    let api = setup.gateway.api();
+    let statuses_of_burst = async || {
+        let puts = (0..1000).map(|_| call(&api, request(PUT, "p")));
+        join_all(puts).await.iter().map(|put| put.status()).collect::<BTreeSet<_>>()
+    };
+    let [done, never_left, refused] = [(0, ""), (UNAVAILABLE, NEVER_LEFT), (8, "etcdserver: too many requests")]
+        .map(|(code, text)| (code, text.to_owned()));
+    setup.fakes[0].set_up(false);
+    sleep(Duration::from_millis(100)).await;
+    assert_eq!(statuses_of_burst().await, [never_left.clone()].into(), "while it is down");
+
+    setup.fakes[0].set_up(true);
+    setup.all_connected().await;
+    (0..2000).for_each(|_| _ = setup.fakes[0].then(FakeAction::Slow(Duration::from_secs(3), "done")));
+    assert_eq!(statuses_of_burst().await, [done.clone(), never_left].into(), "while it recovers");
+
+    sleep(Duration::from_secs(15)).await;
+    assert_eq!(statuses_of_burst().await, [done, refused].into(), "later, it is overload");
 }

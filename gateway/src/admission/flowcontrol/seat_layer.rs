@@ -8,6 +8,9 @@
 //!
 //! While most seats are free, a small request is only counted. Some small requests still take the full path, so that
 //! the gateway keeps measuring how the upstream copes with its load.
+//!
+//! During an outage, calls keep their seats while they wait for an endpoint. Right after it, all clients retry and log
+//! in at once. A call that gets no seat then fails as unreachable: clients retry that, but not "too many requests".
 
 use std::{
     cell::Cell,
@@ -44,6 +47,7 @@ use crate::{
         call::{Call, CallFailure, Handler},
     },
     response,
+    upstream::{OUTAGE_MIN, Upstream},
 };
 
 /// A write of at least this size also takes seats for long writes: one for each multiple of this size.
@@ -54,6 +58,11 @@ const LONG_SCAN: u64 = 4 << 20;
 /// One of this many small requests takes the full path although most seats are free. The number is prime, so that a
 /// client that repeats a short sequence of reads and writes has each of them measured.
 const SAMPLED: u32 = 17;
+
+/// How long after an outage a lack of seats is attributed to it.
+const RECOVERY: Duration = Duration::from_secs(15);
+/// The pause before such a call fails, so that its client does not use up its retries.
+const OUTAGE_PAUSE: Duration = Duration::from_millis(500);
 
 /// The name of the trace span that covers the wait for a seat.
 const WAIT_SPAN: &str = "wait for a seat";
@@ -73,13 +82,14 @@ struct SeatedRequest {
 pub(crate) struct SeatLayer<S> {
     inner: S,
     admission: Admission,
+    upstream: Upstream,
     /// True if the last read of one key that took a seat was answered in its first poll.
     responds_immediately: AtomicBool,
 }
 
 impl<S> SeatLayer<S> {
-    pub(crate) fn new(inner: S, admission: Admission) -> SeatLayer<S> {
-        SeatLayer { inner, admission, responds_immediately: AtomicBool::new(false) }
+    pub(crate) fn new(inner: S, admission: Admission, upstream: Upstream) -> SeatLayer<S> {
+        SeatLayer { inner, admission, upstream, responds_immediately: AtomicBool::new(false) }
     }
 
     /// The response to a request that got no seat.
@@ -185,6 +195,11 @@ impl<S: Handler> Handler for SeatLayer<S> {
         let SeatedRequest { seat, additional_seats, reserved, began } =
             match self.acquire(&admitted, scanned, deadline).boxed().await {
                 Ok(seated) => seated,
+                Err(_) if self.upstream.was_down_within(RECOVERY) => {
+                    let now = Instant::now();
+                    tokio::time::sleep(OUTAGE_PAUSE.min(crate::admission::wait_limit(now, deadline))).boxed().await;
+                    return Err(CallFailure::Unreachable);
+                }
                 Err(refused) => return Ok(refused),
             };
         admitted.sent_at.get_or_init(|| began);
@@ -198,8 +213,11 @@ impl<S: Handler> Handler for SeatLayer<S> {
             self.responds_immediately.store(true, Ordering::Relaxed);
         }
         let now = now();
-        let feedback = outcome(admitted.rpc, &response).map(|outcome| SeatFeedback {
-            duration: now.saturating_duration_since(began),
+        let duration = now.saturating_duration_since(began);
+        // A wait for an endpoint says nothing about load.
+        let is_measured = duration < OUTAGE_MIN || !self.upstream.was_down_within(duration);
+        let feedback = outcome(admitted.rpc, &response).filter(|_| is_measured).map(|outcome| SeatFeedback {
+            duration,
             units: admitted.cost.units,
             outcome,
         });
