@@ -27,7 +27,7 @@ use super::{
     error::{FeedError, is_limited},
     file::MirrorFile,
     resume::has_same_history,
-    watch_protocol::{MirrorChange, ProtocolViolation, WatchError, WatchProtocol, sends_every_delete},
+    watch_protocol::{MirrorChange, ProtocolViolation, WatchError, WatchProtocol, mod_revision, sends_every_delete},
 };
 use crate::{
     mirror::{
@@ -330,8 +330,8 @@ impl WatchTail<'_> {
     /// Fails if an older etcd replays a revision at which it has compacted. It then omits the deletes, and the puts of
     /// the same transaction would hide that.
     ///
-    /// `is_replay` is true from the creation of a watcher in the past until its first events. The check is made both
-    /// times, because a revision with only deletes has no events, and the compaction may come in between.
+    /// `is_replay` is true from the creation of a watcher in the past until it has reached the present. Each batch of
+    /// events may begin at a new compaction. The creation is checked too, because there may be no other events.
     async fn check_replay(&self, response: &WatchResponse, is_replay: &mut bool) -> Result<(), StreamEnd> {
         let (caller, identity, revision) = (&self.state.caller, self.gateway_user.identity(), self.mirror.revision());
         if response.created {
@@ -342,15 +342,17 @@ impl WatchTail<'_> {
         if !*is_replay || response.canceled {
             return Ok(());
         }
-        *is_replay = response.events.is_empty();
+        let last = response.events.last().map_or(0, mod_revision);
+        *is_replay = response.fragment || response.header.is_some_and(|header| last < header.revision);
         let key = first_key(&self.ranges);
         let read = RangeRequest { key: key.clone(), revision, count_only: true, ..Default::default() };
         match caller.unary::<RangeResponse>(RANGE, &read, identity, OPEN_MAX).await.map_err(FeedError::from) {
             Ok(_) => Ok(()),
             Err(FeedError::Compacted) => match compacted_revision(caller, identity, key, revision).await {
-                // The stream's next message reports this compaction.
-                Some(compacted) if compacted > revision + 1 && response.created => Ok(()),
-                _ => Err(FeedError::OmittedDelete.into()),
+                Some(compacted) if compacted == revision + 1 => Err(FeedError::OmittedDelete.into()),
+                // The stream itself reports a later compaction, if that concerns it.
+                Some(_) => Ok(()),
+                None => Err(StreamEnd::Reopen("unreachable")),
             },
             Err(_) => Err(StreamEnd::Reopen("unreachable")),
         }

@@ -224,7 +224,7 @@ pub(crate) fn split_unfinished(events: &mut Vec<Event>) -> Vec<Event> {
     events.split_off(whole)
 }
 
-fn mod_revision(event: &Event) -> i64 {
+pub(super) fn mod_revision(event: &Event) -> i64 {
     event.kv.as_ref().map_or(0, |kv| kv.mod_revision)
 }
 
