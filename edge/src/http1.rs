@@ -166,10 +166,10 @@ where
         drop(body);
         output.flush().await?;
         input = exchange.take();
-        if !output.is_lasting || !discard_body(&mut input).await {
+        if !output.is_lasting || !discard_body(&mut input, leaving).await {
             output.shutdown().await?;
-            if !output.is_lasting {
-                discard_body(&mut input).await;
+            if !output.is_lasting && !is_leaving {
+                discard_body(&mut input, leaving).await;
             }
             linger(&mut input).await;
             return Ok(());
@@ -188,7 +188,7 @@ fn client_closed() -> io::Error {
 }
 
 /// Reads and drops the rest of a body. Returns true if it has reached the end, so that another request can follow.
-async fn discard_body<S: AsyncRead + Unpin>(input: &mut Input<S>) -> bool {
+async fn discard_body<S: AsyncRead + Unpin>(input: &mut Input<S>, leaving: &Notify) -> bool {
     let read = async {
         while let Ok(Ok(data)) = timeout(LINGER, std::future::poll_fn(|cx| input.poll_data(cx))).await {
             if data.is_none() {
@@ -197,7 +197,11 @@ async fn discard_body<S: AsyncRead + Unpin>(input: &mut Input<S>) -> bool {
         }
         false
     };
-    timeout(DISCARD_MAX, read).await.unwrap_or(false)
+    tokio::select! {
+        biased;
+        is_over = timeout(DISCARD_MAX, read) => is_over.unwrap_or(false),
+        () = leaving.notified() => false,
+    }
 }
 
 /// Reads until the client has closed its side. If the server closed the connection with unread data, the client's

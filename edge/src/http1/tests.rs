@@ -292,6 +292,19 @@ async fn a_refused_upload_may_go_on_for_a_limited_time() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_refused_upload_does_not_delay_the_shutdown() {
+    let (mut client, _serving, leaving) = connect();
+    client.write_all(b"POST /refused HTTP/1.1\r\nContent-Length: 1000000\r\n\r\n").await.unwrap();
+    until(&mut client, "no").await;
+    leaving.notify_one();
+    let began = Instant::now();
+    while client.write_all(b"x").await.is_ok() {
+        tokio::time::sleep(Duration::from_millis(300)).await;
+    }
+    assert_eq!(began.elapsed().as_secs(), LINGER.as_secs());
+}
+
+#[tokio::test(start_paused = true)]
 async fn shutdown_closes_idle_connections_and_finishes_open_requests() {
     let (mut client, serving, leaving) = connect();
     tokio::time::sleep(Duration::from_secs(1)).await;
