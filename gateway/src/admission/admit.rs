@@ -82,7 +82,7 @@ impl<S: Handler> Handler for AdmitLayer<S> {
             return opening.await;
         }
         let response = self.inner.handle(call).boxed().await;
-        let response = response.inspect_err(|failure| admitted_call.record_status(failure.code()))?;
+        let response = response.inspect_err(|failure| admitted_call.record_failure(failure))?;
         if rpc == Rpc::Authenticate {
             return admitted_call.settle_login_at_end(response, &self.admission).boxed().await;
         }

@@ -172,6 +172,16 @@ impl<S: Deref<Target = AdmissionState>> AdmittedCall<S> {
         self.record_status(code);
     }
 
+    /// Records a call that was never sent. Any other failure counts as abandoned, because the upstream may have worked
+    /// on the call: etcd 3.7 breaks its stream at the deadline.
+    pub(super) fn record_failure(&mut self, failure: &CallFailure) {
+        match failure {
+            CallFailure::Unreachable => self.code = Code::Unavailable,
+            CallFailure::Refused(status) => self.code = status.code(),
+            _ => {}
+        }
+    }
+
     /// Records the status of the response.
     pub(super) fn record_status(&mut self, code: Code) {
         self.code = code;

@@ -89,7 +89,7 @@ pub(super) async fn open_stream(
     };
     tokio::select! {
         response = &mut opening => {
-            let response = response?;
+            let response = response.inspect_err(|failure| admitted_call.record_failure(failure))?;
             if let Some(code) = grpc::code(response.headers()) {
                 admitted_call.failed(&response, code);
                 return Ok(response);

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use forebay_edge::{BoxError, Request, Response, grpc};
 use forebay_proto::methods::{Method, OTHER, Scope};
 use tokio::time::Instant;
-use tonic::{Code, Status};
+use tonic::Status;
 
 use super::admitted::AdmittedRequest;
 
@@ -145,15 +145,6 @@ impl CallFailure {
         match self {
             CallFailure::Broken(_) if Instant::now() + ROUNDING >= deadline => CallFailure::DeadlineExceeded,
             failure => failure,
-        }
-    }
-
-    /// The code that describes the failure in logs and recordings.
-    pub(crate) fn code(&self) -> Code {
-        match self {
-            CallFailure::Refused(status) => status.code(),
-            CallFailure::DeadlineExceeded => Code::DeadlineExceeded,
-            _ => Code::Unavailable,
         }
     }
 
