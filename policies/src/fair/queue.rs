@@ -1,9 +1,16 @@
 //! A queue: first in, first out, until it is overloaded.
 
-use std::{collections::VecDeque, time::Instant};
+use std::{
+    collections::VecDeque,
+    time::{Duration, Instant},
+};
 
 use super::Ticket;
 use crate::Codel;
+
+/// In a level that requires growth, an overload ends if the queue serves more requests in this time than it drops. The
+/// queue of many clients that wait for their responses never becomes empty, so one stall would overload it for good.
+const OVERLOAD_PERIOD: Duration = Duration::from_secs(2);
 
 /// A waiting request.
 #[derive(Clone, Copy, Debug)]
@@ -26,8 +33,16 @@ pub(super) struct Queue {
     pub start: u64,
     /// The time since which the oldest request has exceeded the target, and the length of the queue at that time.
     late_since: Option<(Instant, usize)>,
-    /// Set when the target was exceeded for a whole interval. It stays set until the queue is empty.
-    overloaded: bool,
+    /// Set when the target was exceeded for a whole interval, until the queue is empty. See also [`OVERLOAD_PERIOD`].
+    overload: Option<OverloadPeriod>,
+}
+
+/// The requests that have left an overloaded queue since a certain time.
+#[derive(Clone, Copy, Debug)]
+struct OverloadPeriod {
+    since: Instant,
+    served: u64,
+    dropped: u64,
 }
 
 impl Queue {
@@ -40,7 +55,7 @@ impl Queue {
     }
 
     pub fn is_overloaded(&self) -> bool {
-        self.overloaded
+        self.overload.is_some()
     }
 
     /// The seats of all waiting and running requests.
@@ -56,11 +71,14 @@ impl Queue {
     /// The request to serve next. In an overloaded queue this is the newest, because its client still waits. The oldest
     /// would be too late in any case.
     pub fn next(&self) -> Option<QueuedRequest> {
-        if self.overloaded { self.waiting.back().copied() } else { self.waiting.front().copied() }
+        if self.is_overloaded() { self.waiting.back().copied() } else { self.waiting.front().copied() }
     }
 
     pub fn pop(&mut self) -> Option<QueuedRequest> {
-        let popped = if self.overloaded { self.waiting.pop_back() } else { self.waiting.pop_front() };
+        let popped = match &mut self.overload {
+            Some(period) => self.waiting.pop_back().inspect(|_| period.served += 1),
+            None => self.waiting.pop_front(),
+        };
         popped.inspect(|waiting| self.left(waiting))
     }
 
@@ -73,13 +91,21 @@ impl Queue {
     /// target.
     pub fn shed(&mut self, now: Instant, codel: Codel) -> Option<QueuedRequest> {
         let oldest = self.waiting.front()?;
+        let new_period = OverloadPeriod { since: now, served: 0, dropped: 0 };
+        match self.overload.filter(|period| codel.needs_growth && now >= period.since + OVERLOAD_PERIOD) {
+            Some(period) if period.served > period.dropped => (self.late_since, self.overload) = (None, None),
+            Some(_) => self.overload = Some(new_period),
+            None => {}
+        }
         if now.saturating_duration_since(oldest.since) <= codel.target {
             self.late_since = None;
             return None;
         }
         let (late_since, len) = *self.late_since.get_or_insert((now, self.waiting.len()));
         let is_overload = !codel.needs_growth || self.waiting.len() > len + len / 2;
-        self.overloaded |= is_overload && now.saturating_duration_since(late_since) >= codel.interval;
+        if is_overload && now.saturating_duration_since(late_since) >= codel.interval {
+            self.overload.get_or_insert(new_period);
+        }
         self.evict()
     }
 
@@ -90,16 +116,14 @@ impl Queue {
 
     /// Removes the oldest request if the queue is overloaded.
     pub fn evict(&mut self) -> Option<QueuedRequest> {
-        if !self.overloaded {
-            return None;
-        }
+        self.overload.as_mut()?.dropped += 1;
         self.waiting.pop_front().inspect(|waiting| self.left(waiting))
     }
 
     fn left(&mut self, waiting: &QueuedRequest) {
         self.seats -= waiting.seats;
         if self.waiting.is_empty() {
-            (self.late_since, self.overloaded) = (None, false);
+            (self.late_since, self.overload) = (None, None);
         }
     }
 }

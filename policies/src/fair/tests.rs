@@ -273,6 +273,34 @@ fn by_default_clients_that_wait_for_their_responses_are_served_in_order() {
 }
 
 #[test]
+fn by_default_clients_that_wait_for_their_responses_are_refused_only_shortly_after_a_stall() {
+    let spec = policy::Level { queues: 1, hand_size: 1, ..default_level("a") };
+    let (begin, mut scheduler) = (start(), Scheduler::new(&[spec], 1));
+    let mut running = admit(&mut scheduler, begin, entry(0, 1, 1));
+    let mut last_refusal = None;
+    for step in 0..1000 {
+        let now = begin + step * 10 * MS;
+        // During a stall of 0.6 seconds, twenty clients arrive. Each one returns as soon as it has a response.
+        if step >= 60 || step % 3 == 0 {
+            queue(&mut scheduler, now, entry(0, 1, 1));
+        }
+        if step >= 60 {
+            scheduler.finish(now, running);
+        }
+        for outcome in poll(&mut scheduler, now) {
+            match outcome {
+                WakeOutcome::Admitted(ticket) => running = ticket,
+                WakeOutcome::Rejected(..) => {
+                    last_refusal = Some(now - begin);
+                    queue(&mut scheduler, now, entry(0, 1, 1));
+                }
+            }
+        }
+    }
+    assert_eq!(last_refusal.map(|at| at.as_secs()), Some(2), "{last_refusal:?}");
+}
+
+#[test]
 fn by_default_a_queue_that_overflows_while_it_is_late_is_overloaded() {
     let spec = policy::Level { queues: 1, hand_size: 1, queue_length: 2, ..default_level("a") };
     let (begin, mut scheduler) = (start(), Scheduler::new(&[spec], 1));
