@@ -38,9 +38,7 @@ pub use self::{
     pool::Pool,
 };
 pub(crate) use self::{
-    forward::{OUTAGE_MIN, direct_call::call_requiring_a_leader},
-    health::liveness::LeaderReport,
-    member::UpstreamMember,
+    forward::direct_call::call_requiring_a_leader, health::liveness::LeaderReport, member::UpstreamMember,
 };
 use crate::request::call::{Call, CallFailure, Handler};
 
@@ -70,11 +68,12 @@ impl Upstream {
         }
     }
 
-    /// Returns true if no member is connected, or if calls had to wait for one within this time.
-    pub(crate) fn was_down_within(&self, period: Duration) -> bool {
+    /// Returns true if no member has a leader, or if one was lost, stalled or has come back within this time.
+    pub(crate) fn was_disrupted_within(&self, period: Duration) -> bool {
         let Upstream::Remote(Pool(pool)) = self else { return false };
-        let seen_at = *pool.outage_seen_at.lock();
-        seen_at.is_some_and(|at| at.elapsed() <= period) || !self.is_connected()
+        let endpoints = pool.endpoints.load();
+        endpoints.iter().any(|endpoint| endpoint.liveness.was_disrupted_within(period))
+            || endpoints.iter().all(|endpoint| !endpoint.is_connected() || endpoint.liveness.is_leaderless())
     }
 }
 

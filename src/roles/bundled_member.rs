@@ -17,6 +17,10 @@ impl LocalMember for BundledMember {
     fn count_keys(&self, ranges: &[KeyRange]) -> Option<u64> {
         self.0.count_public_keys(ranges)
     }
+
+    fn has_leader(&self) -> bool {
+        self.0.has_leader()
+    }
 }
 
 impl fmt::Debug for BundledMember {

@@ -13,4 +13,7 @@ pub trait LocalMember: Debug + Send + Sync {
     /// Counts the keys in these ranges. Returns `None` while auth is enabled, because a refusal would tell a client how
     /// many keys there are in a range that it may not read.
     fn count_keys(&self, ranges: &[KeyRange]) -> Option<u64>;
+
+    /// Returns true if the member knows a leader, and is able to follow it.
+    fn has_leader(&self) -> bool;
 }

@@ -145,6 +145,7 @@ impl Endpoint {
         }
         if purpose == ConnectionPurpose::Regular {
             self.connect_error.store(None);
+            self.liveness.set_lost(false);
         }
         self.changed();
     }

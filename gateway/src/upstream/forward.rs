@@ -57,8 +57,6 @@ const STREAM_WAIT_MAX: Duration = Duration::from_secs(10);
 const OVERLOADED_FOR: Duration = Duration::from_secs(1);
 /// Pause after all endpoints were tried.
 const ROUND_PAUSE: Duration = Duration::from_millis(50);
-/// A wait for an endpoint counts as an outage from this length on.
-pub(crate) const OUTAGE_MIN: Duration = Duration::from_millis(250);
 
 /// How long a call waits for a new connection before it also tries other endpoints. A member may serve its old
 /// connections and refuse new ones, for example after its certificate has expired.
@@ -128,9 +126,6 @@ impl Pool {
                     }
                     let waits = reason == NoConnection::Endpoint && tried == learners;
                     pool.changed(until, if waits { pool.hold } else { ROUND_PAUSE }).await;
-                    if waits && since.elapsed() >= OUTAGE_MIN {
-                        *pool.outage_seen_at.lock() = Some(Instant::now());
-                    }
                     tried = learners;
                     continue;
                 }

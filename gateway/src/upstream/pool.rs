@@ -11,11 +11,9 @@ use std::{
 use arc_swap::ArcSwapOption;
 use forebay_proto::{Error, etcdserverpb::StatusResponse};
 use http::HeaderValue;
-use parking_lot::Mutex;
 use tokio::{
     sync::{Semaphore, watch},
     task::JoinSet,
-    time::Instant,
 };
 use tonic::Status;
 
@@ -41,8 +39,6 @@ pub(super) struct PoolState {
     fallback_status: ArcSwapOption<StatusResponse>,
     /// True if a member has refused its status to the gateway's own user, because that is not root.
     pub(super) is_status_restricted: AtomicBool,
-    /// When a call last ended a long wait for an endpoint.
-    pub(super) outage_seen_at: Mutex<Option<Instant>>,
     /// Position at which the next call begins its search for an endpoint.
     pub(super) next: AtomicUsize,
     /// Index of the endpoint that gets member-specific calls. It changes only when that endpoint cannot be reached,
@@ -91,7 +87,6 @@ impl Pool {
             endpoints: EndpointList::new(context, addresses),
             fallback_status: ArcSwapOption::empty(),
             is_status_restricted: AtomicBool::new(false),
-            outage_seen_at: Mutex::new(None),
             next: AtomicUsize::new(0),
             chosen: AtomicUsize::new(0),
             changed,

@@ -412,9 +412,13 @@ async fn calls_that_get_no_seat_because_of_an_outage_may_be_retried() {
 
     setup.fakes[0].set_up(true);
     setup.all_connected().await;
-    (0..2000).for_each(|_| _ = setup.fakes[0].then(FakeAction::Slow(Duration::from_secs(3), "done")));
-    assert_eq!(statuses_of_burst().await, [done.clone(), never_left].into(), "while it recovers");
+    (0..3000).for_each(|_| _ = setup.fakes[0].then(FakeAction::Slow(Duration::from_secs(3), "done")));
+    assert_eq!(statuses_of_burst().await, [done.clone(), never_left.clone()].into(), "while it recovers");
 
     sleep(Duration::from_secs(15)).await;
-    assert_eq!(statuses_of_burst().await, [done, refused].into(), "later, it is overload");
+    assert_eq!(statuses_of_burst().await, [done.clone(), refused].into(), "later, it is overload");
+
+    setup.fakes[0].set_status(|status| status.leader = 0);
+    sleep(Duration::from_secs(60)).await;
+    assert_eq!(statuses_of_burst().await, [done, never_left].into(), "while it has no leader");
 }

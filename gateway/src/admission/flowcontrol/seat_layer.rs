@@ -9,8 +9,8 @@
 //! While most seats are free, a small request is only counted. Some small requests still take the full path, so that
 //! the gateway keeps measuring how the upstream copes with its load.
 //!
-//! During an outage, calls keep their seats while they wait for an endpoint. Right after it, all clients retry and log
-//! in at once. A call that gets no seat then fails as unreachable: clients retry that, but not "too many requests".
+//! During an outage, calls keep their seats while they wait for a member or a leader. Right after it, all clients retry
+//! and log in at once. A call that gets no seat then fails as unreachable, because clients retry that.
 
 use std::{
     cell::Cell,
@@ -30,6 +30,7 @@ use forebay_policies::{RejectReason, Rpc, SeatRequest, Work, adaptive::UpstreamO
 use forebay_proto::{Error, KeyRange, methods::Shape};
 use futures::FutureExt as _;
 use http_body::{Frame, SizeHint};
+use parking_lot::Mutex;
 use tokio::time::Instant;
 use tonic::Code;
 
@@ -47,7 +48,7 @@ use crate::{
         call::{Call, CallFailure, Handler},
     },
     response,
-    upstream::{OUTAGE_MIN, Upstream},
+    upstream::Upstream,
 };
 
 /// A write of at least this size also takes seats for long writes: one for each multiple of this size.
@@ -61,7 +62,11 @@ const SAMPLED: u32 = 17;
 
 /// How long after an outage a lack of seats is attributed to it.
 const RECOVERY: Duration = Duration::from_secs(15);
-/// The pause before such a call fails, so that its client does not use up its retries.
+/// The latency from which a response may have waited for the end of an outage.
+const OUTAGE_MIN: Duration = Duration::from_millis(250);
+/// How long members may still send writes to a leader that is gone.
+const ELECTION_TIME: Duration = Duration::from_secs(2);
+/// The pause before a call without a seat fails during an outage, so that its client does not use up its retries.
 const OUTAGE_PAUSE: Duration = Duration::from_millis(500);
 
 /// The name of the trace span that covers the wait for a seat.
@@ -83,13 +88,31 @@ pub(crate) struct SeatLayer<S> {
     inner: S,
     admission: Admission,
     upstream: Upstream,
+    /// When the member in this process was last seen without a leader.
+    leaderless_at: Mutex<Option<Instant>>,
     /// True if the last read of one key that took a seat was answered in its first poll.
     responds_immediately: AtomicBool,
 }
 
 impl<S> SeatLayer<S> {
     pub(crate) fn new(inner: S, admission: Admission, upstream: Upstream) -> SeatLayer<S> {
-        SeatLayer { inner, admission, upstream, responds_immediately: AtomicBool::new(false) }
+        SeatLayer {
+            inner,
+            admission,
+            upstream,
+            leaderless_at: Mutex::new(None),
+            responds_immediately: AtomicBool::new(false),
+        }
+    }
+
+    /// Returns true if the upstream has an outage, or had one within this time.
+    fn had_outage_within(&self, period: Duration) -> bool {
+        let Some(member) = &self.admission.0.local_member else { return self.upstream.was_disrupted_within(period) };
+        let mut leaderless_at = self.leaderless_at.lock();
+        if !member.has_leader() {
+            *leaderless_at = Some(Instant::now());
+        }
+        leaderless_at.is_some_and(|at| at.elapsed() <= period)
     }
 
     /// The response to a request that got no seat.
@@ -195,7 +218,7 @@ impl<S: Handler> Handler for SeatLayer<S> {
         let SeatedRequest { seat, additional_seats, reserved, began } =
             match self.acquire(&admitted, scanned, deadline).boxed().await {
                 Ok(seated) => seated,
-                Err(_) if self.upstream.was_down_within(RECOVERY) => {
+                Err(_) if self.had_outage_within(RECOVERY) => {
                     let now = Instant::now();
                     tokio::time::sleep(OUTAGE_PAUSE.min(crate::admission::wait_limit(now, deadline))).boxed().await;
                     return Err(CallFailure::Unreachable);
@@ -214,8 +237,8 @@ impl<S: Handler> Handler for SeatLayer<S> {
         }
         let now = now();
         let duration = now.saturating_duration_since(began);
-        // A wait for an endpoint says nothing about load.
-        let is_measured = duration < OUTAGE_MIN || !self.upstream.was_down_within(duration);
+        // A wait for a member or a leader says nothing about load.
+        let is_measured = duration < OUTAGE_MIN || !self.had_outage_within(duration + ELECTION_TIME);
         let feedback = outcome(admitted.rpc, &response).filter(|_| is_measured).map(|outcome| SeatFeedback {
             duration,
             units: admitted.cost.units,

@@ -72,6 +72,9 @@ impl Connection {
         // Close first. Otherwise the endpoint could publish the connection again after it was withdrawn.
         self.sender.close();
         self.endpoint.connections.remove(self);
+        if !self.endpoint.is_connected() {
+            self.endpoint.liveness.set_lost(true);
+        }
         self.retired.send_replace(true);
     }
 

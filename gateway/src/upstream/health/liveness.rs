@@ -45,10 +45,14 @@ pub(crate) struct MemberLiveness {
     silent_since_ms: AtomicU64,
     /// Time of the first write that was sent after the last response to a write, in the same form; 0 if there is none.
     unanswered_write_ms: AtomicU64,
+    /// Time at which the member last lost or regained its connections, its leader or its progress, in the same form.
+    disrupted_ms: AtomicU64,
     /// Set while a stall check is under way.
     is_checking_stall: AtomicBool,
     /// Set once that check has found a stall. The member then counts as having no leader, whatever it reports.
     is_stalled: AtomicBool,
+    /// Set from the loss of the member's last connection until it has a new one.
+    is_lost: AtomicBool,
     /// Set if the member last reported that it has no leader.
     is_leaderless: AtomicBool,
     /// Set while a leader check is under way.
@@ -69,8 +73,10 @@ impl Default for MemberLiveness {
             avoided_until_ms: AtomicU64::new(0),
             silent_since_ms: AtomicU64::new(0),
             unanswered_write_ms: AtomicU64::new(0),
+            disrupted_ms: AtomicU64::new(0),
             is_checking_stall: AtomicBool::new(false),
             is_stalled: AtomicBool::new(false),
+            is_lost: AtomicBool::new(false),
             is_leaderless: AtomicBool::new(false),
             is_checking: AtomicBool::new(false),
             answered: watch::Sender::new(LeaderReport::Unknown),
@@ -113,19 +119,38 @@ impl MemberLiveness {
     /// Records that the member is stalled. Returns false if that was known.
     pub(crate) fn record_stall(&self) -> bool {
         self.leader_confirmed_ms.store(0, Ordering::Relaxed);
-        !self.is_stalled.swap(true, Ordering::Relaxed)
+        self.set_fault(&self.is_stalled, true)
     }
 
     pub(crate) fn end_stall_check(&self) {
-        self.is_stalled.store(false, Ordering::Relaxed);
+        self.set_fault(&self.is_stalled, false);
         // The writes may be unanswered only because their clients have gone.
         self.record_write_response();
         self.is_checking_stall.store(false, Ordering::Relaxed);
     }
 
+    /// Records that the member has lost its last connection, or has one again.
+    pub(crate) fn set_lost(&self, is_lost: bool) {
+        self.set_fault(&self.is_lost, is_lost);
+    }
+
+    /// Sets or clears the flag of a fault. Returns true if that is a change.
+    fn set_fault(&self, flag: &AtomicBool, is_set: bool) -> bool {
+        let has_changed = flag.swap(is_set, Ordering::Relaxed) != is_set;
+        if has_changed {
+            self.note(&self.disrupted_ms);
+        }
+        has_changed
+    }
+
+    /// Returns true if a fault of the member has begun or ended within this time.
+    pub(crate) fn was_disrupted_within(&self, period: Duration) -> bool {
+        self.is_within(&self.disrupted_ms, period)
+    }
+
     /// Records the result of a probe.
     pub(crate) fn probed(&self, health: &EndpointHealth) {
-        self.is_leaderless.store(health.rank == EndpointRank::Leaderless, Ordering::Relaxed);
+        self.set_fault(&self.is_leaderless, health.rank == EndpointRank::Leaderless);
     }
 
     /// Returns whether the member leaves a leader check unanswered that a working member would have answered.
@@ -199,14 +224,14 @@ impl MemberLiveness {
         moment.store(self.now_ms(), Ordering::Relaxed);
     }
 
-    fn is_recent(&self, moment: &AtomicU64) -> bool {
+    fn is_within(&self, moment: &AtomicU64, period: Duration) -> bool {
         let moment = moment.load(Ordering::Relaxed);
-        moment > 0 && self.now_ms() <= moment + LEADER_VALID_FOR.as_millis() as u64
+        moment > 0 && self.now_ms() <= moment + period.as_millis() as u64
     }
 
     /// Returns whether the member has confirmed its leader within `LEADER_VALID_FOR`.
     pub(crate) fn has_recent_leader(&self) -> bool {
-        !self.is_silent() && self.is_recent(&self.leader_confirmed_ms)
+        !self.is_silent() && self.is_within(&self.leader_confirmed_ms, LEADER_VALID_FOR)
     }
 
     /// Returns a receiver for the reports of leader checks that end from now on.
@@ -226,7 +251,7 @@ impl MemberLiveness {
     /// Records the end of a leader check, and sends its report to those who wait for it.
     pub(crate) fn end_check(&self, report: LeaderReport) {
         if report != LeaderReport::Unknown {
-            self.is_leaderless.store(report == LeaderReport::Leaderless, Ordering::Relaxed);
+            self.set_fault(&self.is_leaderless, report == LeaderReport::Leaderless);
         }
         let report = if self.is_leaderless() { report.min(LeaderReport::Leaderless) } else { report };
         if report == LeaderReport::HasLeader {
@@ -238,7 +263,7 @@ impl MemberLiveness {
 
     /// Records that a leader check has had no response for `SILENCE_MAX`. Returns the report that stands in for it.
     pub(crate) fn record_late_check(&self) -> LeaderReport {
-        if self.is_recent(&self.last_response_ms) {
+        if self.is_within(&self.last_response_ms, LEADER_VALID_FOR) {
             // The member has just answered another call, so it is only busy, and its last report holds.
             return if self.is_leaderless() { LeaderReport::Leaderless } else { LeaderReport::HasLeader };
         }
