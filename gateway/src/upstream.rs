@@ -68,11 +68,18 @@ impl Upstream {
         }
     }
 
-    /// Returns true if no member has a leader, or if one was lost, stalled or has come back within this time.
+    /// Returns true if a member was lost or has come back within this time.
+    pub(crate) fn has_lost_member_within(&self, period: Duration) -> bool {
+        let Upstream::Remote(Pool(pool)) = self else { return false };
+        pool.endpoints.load().iter().any(|endpoint| endpoint.liveness.was_lost_within(period))
+    }
+
+    /// Returns true if no member has a leader, or if one was lost, has halted or has come back within this time.
     pub(crate) fn was_disrupted_within(&self, period: Duration) -> bool {
         let Upstream::Remote(Pool(pool)) = self else { return false };
         let endpoints = pool.endpoints.load();
-        endpoints.iter().any(|endpoint| endpoint.liveness.was_disrupted_within(period))
+        self.has_lost_member_within(period)
+            || endpoints.iter().any(|endpoint| endpoint.liveness.has_halted_within(period))
             || endpoints.iter().all(|endpoint| !endpoint.is_connected() || endpoint.liveness.is_leaderless())
     }
 }

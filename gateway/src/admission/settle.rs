@@ -172,11 +172,12 @@ impl<S: Deref<Target = AdmissionState>> AdmittedCall<S> {
         self.record_status(code);
     }
 
-    /// Records a call that was never sent. Any other failure counts as abandoned, because the upstream may have worked
-    /// on the call: etcd 3.7 breaks its stream at the deadline.
+    /// Records a call without a response. One whose stream broke stays cancelled, so that it is charged as abandoned:
+    /// etcd 3.7 breaks the stream at the deadline.
     pub(super) fn record_failure(&mut self, failure: &CallFailure) {
         match failure {
             CallFailure::Unreachable => self.code = Code::Unavailable,
+            CallFailure::DeadlineExceeded => self.code = Code::DeadlineExceeded,
             CallFailure::Refused(status) => self.code = status.code(),
             _ => {}
         }

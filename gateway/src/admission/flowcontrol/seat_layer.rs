@@ -105,14 +105,14 @@ impl<S> SeatLayer<S> {
         }
     }
 
-    /// Returns true if the upstream has an outage, or had one within this time.
-    fn had_outage_within(&self, period: Duration) -> bool {
-        let Some(member) = &self.admission.0.local_member else { return self.upstream.was_disrupted_within(period) };
+    /// Returns true if the upstream has an outage, or recovers from one.
+    fn has_outage(&self) -> bool {
+        let Some(member) = &self.admission.0.local_member else { return self.upstream.was_disrupted_within(RECOVERY) };
         let mut leaderless_at = self.leaderless_at.lock();
         if !member.has_leader() {
             *leaderless_at = Some(Instant::now());
         }
-        leaderless_at.is_some_and(|at| at.elapsed() <= period)
+        leaderless_at.is_some_and(|at| at.elapsed() <= RECOVERY)
     }
 
     /// The response to a request that got no seat.
@@ -218,7 +218,7 @@ impl<S: Handler> Handler for SeatLayer<S> {
         let SeatedRequest { seat, additional_seats, reserved, began } =
             match self.acquire(&admitted, scanned, deadline).boxed().await {
                 Ok(seated) => seated,
-                Err(_) if self.had_outage_within(RECOVERY) => {
+                Err(_) if self.has_outage() => {
                     let now = Instant::now();
                     tokio::time::sleep(OUTAGE_PAUSE.min(crate::admission::wait_limit(now, deadline))).boxed().await;
                     return Err(CallFailure::Unreachable);
@@ -237,8 +237,8 @@ impl<S: Handler> Handler for SeatLayer<S> {
         }
         let now = now();
         let duration = now.saturating_duration_since(began);
-        // A wait for a member or a leader says nothing about load.
-        let is_measured = duration < OUTAGE_MIN || !self.had_outage_within(duration + ELECTION_TIME);
+        // A wait for a lost member or its successor says nothing about load. A stall may be caused by load.
+        let is_measured = duration < OUTAGE_MIN || !self.upstream.has_lost_member_within(duration + ELECTION_TIME);
         let feedback = outcome(admitted.rpc, &response).filter(|_| is_measured).map(|outcome| SeatFeedback {
             duration,
             units: admitted.cost.units,

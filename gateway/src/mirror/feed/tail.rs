@@ -350,9 +350,10 @@ impl WatchTail<'_> {
             Ok(_) => Ok(()),
             Err(FeedError::Compacted) => match compacted_revision(caller, identity, key, revision).await {
                 Some(compacted) if compacted == revision + 1 => Err(FeedError::OmittedDelete.into()),
-                // The stream itself reports a later compaction, if that concerns it.
-                Some(_) => Ok(()),
-                None => Err(StreamEnd::Reopen("unreachable")),
+                // The stream's next message reports this compaction.
+                Some(_) if response.created => Ok(()),
+                // A later compaction may hide one at the next revision.
+                _ => Err(StreamEnd::Reopen("unreachable")),
             },
             Err(_) => Err(StreamEnd::Reopen("unreachable")),
         }

@@ -45,8 +45,10 @@ pub(crate) struct MemberLiveness {
     silent_since_ms: AtomicU64,
     /// Time of the first write that was sent after the last response to a write, in the same form; 0 if there is none.
     unanswered_write_ms: AtomicU64,
-    /// Time at which the member last lost or regained its connections, its leader or its progress, in the same form.
-    disrupted_ms: AtomicU64,
+    /// Time at which the member last lost or regained its connections, in the same form.
+    lost_ms: AtomicU64,
+    /// Time at which the member last stalled or reported the loss of its leader, in the same form.
+    halted_ms: AtomicU64,
     /// Set while a stall check is under way.
     is_checking_stall: AtomicBool,
     /// Set once that check has found a stall. The member then counts as having no leader, whatever it reports.
@@ -73,7 +75,8 @@ impl Default for MemberLiveness {
             avoided_until_ms: AtomicU64::new(0),
             silent_since_ms: AtomicU64::new(0),
             unanswered_write_ms: AtomicU64::new(0),
-            disrupted_ms: AtomicU64::new(0),
+            lost_ms: AtomicU64::new(0),
+            halted_ms: AtomicU64::new(0),
             is_checking_stall: AtomicBool::new(false),
             is_stalled: AtomicBool::new(false),
             is_lost: AtomicBool::new(false),
@@ -119,11 +122,11 @@ impl MemberLiveness {
     /// Records that the member is stalled. Returns false if that was known.
     pub(crate) fn record_stall(&self) -> bool {
         self.leader_confirmed_ms.store(0, Ordering::Relaxed);
-        self.set_fault(&self.is_stalled, true)
+        self.halt(&self.is_stalled)
     }
 
     pub(crate) fn end_stall_check(&self) {
-        self.set_fault(&self.is_stalled, false);
+        self.is_stalled.store(false, Ordering::Relaxed);
         // The writes may be unanswered only because their clients have gone.
         self.record_write_response();
         self.is_checking_stall.store(false, Ordering::Relaxed);
@@ -131,26 +134,33 @@ impl MemberLiveness {
 
     /// Records that the member has lost its last connection, or has one again.
     pub(crate) fn set_lost(&self, is_lost: bool) {
-        self.set_fault(&self.is_lost, is_lost);
-    }
-
-    /// Sets or clears the flag of a fault. Returns true if that is a change.
-    fn set_fault(&self, flag: &AtomicBool, is_set: bool) -> bool {
-        let has_changed = flag.swap(is_set, Ordering::Relaxed) != is_set;
-        if has_changed {
-            self.note(&self.disrupted_ms);
+        if self.is_lost.swap(is_lost, Ordering::Relaxed) != is_lost {
+            self.note(&self.lost_ms);
         }
-        has_changed
     }
 
-    /// Returns true if a fault of the member has begun or ended within this time.
-    pub(crate) fn was_disrupted_within(&self, period: Duration) -> bool {
-        self.is_within(&self.disrupted_ms, period)
+    /// Sets `is_stalled` or `is_leaderless`. Returns false if it was set before.
+    fn halt(&self, flag: &AtomicBool) -> bool {
+        let is_new = !flag.swap(true, Ordering::Relaxed);
+        if is_new {
+            self.note(&self.halted_ms);
+        }
+        is_new
+    }
+
+    /// Returns true if the member has lost or regained its connections within this time.
+    pub(crate) fn was_lost_within(&self, period: Duration) -> bool {
+        self.is_within(&self.lost_ms, period)
+    }
+
+    /// Returns true if the member has stalled or lost its leader within this time.
+    pub(crate) fn has_halted_within(&self, period: Duration) -> bool {
+        self.is_within(&self.halted_ms, period)
     }
 
     /// Records the result of a probe.
     pub(crate) fn probed(&self, health: &EndpointHealth) {
-        self.set_fault(&self.is_leaderless, health.rank == EndpointRank::Leaderless);
+        self.is_leaderless.store(health.rank == EndpointRank::Leaderless, Ordering::Relaxed);
     }
 
     /// Returns whether the member leaves a leader check unanswered that a working member would have answered.
@@ -250,8 +260,10 @@ impl MemberLiveness {
 
     /// Records the end of a leader check, and sends its report to those who wait for it.
     pub(crate) fn end_check(&self, report: LeaderReport) {
-        if report != LeaderReport::Unknown {
-            self.set_fault(&self.is_leaderless, report == LeaderReport::Leaderless);
+        match report {
+            LeaderReport::Unknown => {}
+            LeaderReport::Leaderless => _ = self.halt(&self.is_leaderless),
+            LeaderReport::HasLeader => self.is_leaderless.store(false, Ordering::Relaxed),
         }
         let report = if self.is_leaderless() { report.min(LeaderReport::Leaderless) } else { report };
         if report == LeaderReport::HasLeader {
