@@ -18,7 +18,8 @@ use crate::{
     outgoing_body::{OutgoingBody, SendProgress},
 };
 
-/// Above this number of streams of which only the head has arrived, a handler waits for its message. A head alone takes far less memory.
+/// Above this number of streams of which only the head has arrived, a handler waits for its message. A head
+/// alone takes far less memory.
 const HEAD_ONLY_HANDLERS_MAX: usize = 1000;
 
 impl<S, H, F, B> Connection<S, H, F, B>
