@@ -29,7 +29,7 @@ use tokio::time::{sleep, timeout};
 use self::upstream::FakeEtcd;
 use crate::{
     client::{CallResult, Reader, Writer, call, request, with_body},
-    gateways::{local_gateway, metric_sum},
+    gateways::{local_gateway, metric_sum, tcp_gateway},
 };
 
 /// A gateway with a mirror, and its upstream.
@@ -60,6 +60,14 @@ impl Setup {
 
     async fn configured(etcd: FakeEtcd, config: Config) -> Setup {
         let setup = Setup::start(etcd, config);
+        setup.serving().await;
+        setup
+    }
+
+    /// Starts a gateway in front of a real etcd, and waits for its mirror.
+    async fn in_front_of(endpoint: &str, config: Config) -> Setup {
+        let (gateway, _, registry) = tcp_gateway(&config, endpoint);
+        let setup = Setup { etcd: FakeEtcd::new(), api: gateway.api(), gateway, registry };
         setup.serving().await;
         setup
     }

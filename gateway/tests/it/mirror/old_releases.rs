@@ -9,10 +9,7 @@ use tokio::{
 };
 
 use super::*;
-use crate::{
-    etcd::{Etcd, connect},
-    gateways::tcp_gateway,
-};
+use crate::etcd::{Etcd, connect};
 
 /// Forwards connections to etcd. Dropping the result breaks them.
 fn relay(listener: &Arc<TcpListener>, etcd: &Etcd) -> JoinSet<()> {
@@ -41,9 +38,7 @@ async fn a_delete_that_etcd_omits_after_a_compaction_ends_watchers_and_is_never_
         let listener = Arc::new(TcpListener::bind("127.0.0.1:0").await.unwrap());
         let network = relay(&listener, &etcd);
         let config = Config { mirror: Some(MirrorConfig::default()), endpoint_sync: None, ..Config::default() };
-        let (gateway, _, registry) = tcp_gateway(&config, &listener.local_addr().unwrap().to_string());
-        let setup = Setup { etcd: FakeEtcd::new(), api: gateway.api(), gateway, registry };
-        setup.serving().await;
+        let setup = Setup::in_front_of(&listener.local_addr().unwrap().to_string(), config).await;
         let mut stream = setup.watch_all().await;
         let revision = setup.put("k", "v").await + 1;
         stream.events(1).await;

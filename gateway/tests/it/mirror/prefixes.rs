@@ -3,7 +3,7 @@
 use tokio::time::Instant;
 
 use super::*;
-use crate::{admission::policy, etcd::Etcd, gateways::tcp_gateway};
+use crate::{admission::policy, etcd::Etcd};
 
 /// Less than any of the pauses and heartbeats that an answer could wait for.
 const PROMPTLY: Duration = Duration::from_millis(50);
@@ -16,12 +16,8 @@ async fn reduced(admission: AdmissionConfig) -> Setup {
     Setup::configured(etcd, Config { mirror: Some(mirror), admission, ..Config::default() }).await
 }
 
-/// Starts a gateway in front of a real etcd, and waits for its mirror.
 async fn in_front_of(etcd: &Etcd, mirror: MirrorConfig) -> Setup {
-    let (gateway, _, registry) = tcp_gateway(&Config { mirror: Some(mirror), ..Config::default() }, &etcd.url);
-    let setup = Setup { etcd: FakeEtcd::new(), api: gateway.api(), gateway, registry };
-    setup.serving().await;
-    setup
+    Setup::in_front_of(&etcd.url, Config { mirror: Some(mirror), ..Config::default() }).await
 }
 
 fn on_key(key: &str) -> pb::WatchCreateRequest {
