@@ -14,6 +14,8 @@ mod reload;
 mod revocation;
 mod self_signed;
 mod server;
+#[cfg(any(test, feature = "test-util"))]
+pub mod test_ca;
 mod trust;
 mod validity;
 mod verify;

@@ -3,17 +3,17 @@
 
 use std::{path::Path, time::Duration};
 
-use forebay_edge::tls::{ClientOptions, Connector, KeyPair, Protocol, ServerVerification};
+use forebay_edge::tls::{
+    ClientOptions, Connector, KeyPair, Protocol, ServerVerification,
+    test_ca::{Authority, CertificateSpec},
+};
 use rcgen::ExtendedKeyUsagePurpose;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::TcpStream,
 };
 
-use crate::{
-    pki::{Authority, CertificateSpec},
-    role::{Role, free_port, request},
-};
+use crate::role::{Role, free_port, request};
 
 const LIMIT: Duration = Duration::from_secs(20);
 
@@ -25,20 +25,20 @@ const GOOD: u64 = 7;
 /// Returns the client certificates, each with true if it must be accepted.
 fn client_certificates(ours: &Authority, theirs: &Authority) -> Vec<(&'static str, Option<KeyPair>, bool)> {
     let good = CertificateSpec { serial: GOOD, ..CertificateSpec::good("member") };
-    let client = vec![ExtendedKeyUsagePurpose::ClientAuth];
-    let server = vec![ExtendedKeyUsagePurpose::ServerAuth];
+    let client = &[ExtendedKeyUsagePurpose::ClientAuth];
+    let server = &[ExtendedKeyUsagePurpose::ServerAuth];
     let signed = |name: &str, wanted: CertificateSpec| Some(ours.sign(name, &wanted));
     vec![
         ("no certificate", None, false),
-        ("a good one", signed("good", good.clone()), true),
-        ("one for clients alone", signed("client", CertificateSpec { usages: client, ..good.clone() }), true),
+        ("a good one", signed("good", good), true),
+        ("one for clients alone", signed("client", CertificateSpec { usages: client, ..good }), true),
         ("one of another authority", Some(theirs.sign("other", &good)), false),
-        ("an expired one", signed("late", CertificateSpec { expired: true, ..good.clone() }), false),
-        ("a revoked one", signed("revoked", CertificateSpec { serial: REVOKED, ..good.clone() }), false),
-        ("one for servers alone", signed("server-only", CertificateSpec { usages: server, ..good.clone() }), false),
+        ("an expired one", signed("late", CertificateSpec { expired: true, ..good }), false),
+        ("a revoked one", signed("revoked", CertificateSpec { serial: REVOKED, ..good }), false),
+        ("one for servers alone", signed("server-only", CertificateSpec { usages: server, ..good }), false),
         (
             "one of another name",
-            signed("stranger", CertificateSpec { common_name: "x", names: vec!["x.example"], ..good }),
+            signed("stranger", CertificateSpec { common_name: "x", names: &["x.example"], ..good }),
             false,
         ),
     ]
@@ -148,8 +148,8 @@ fn len(bytes: &[u8]) -> [u8; 2] {
 #[tokio::test(flavor = "multi_thread")]
 async fn every_port_accepts_and_refuses_the_same_clients() {
     let dir = tempfile::tempdir().unwrap();
-    let (ours, theirs) = (Authority::new(dir.path(), "ours"), Authority::new(dir.path(), "theirs"));
-    ours.revoke(&[REVOKED]);
+    let (ours, theirs) = (Authority::new_in(dir.path(), "ours"), Authority::new_in(dir.path(), "theirs"));
+    ours.write_crl(&[REVOKED]);
     let shown = client_certificates(&ours, &theirs);
     let ports = start(dir.path(), &ours);
     for (port, number) in &ports.all {
@@ -171,7 +171,7 @@ async fn every_port_accepts_and_refuses_the_same_clients() {
         }
     }
     // The valid certificate is revoked now. The ports must refuse it without a restart.
-    ours.revoke(&[REVOKED, GOOD]);
+    ours.write_crl(&[REVOKED, GOOD]);
     let good = shown.iter().find(|(what, ..)| *what == "a good one").unwrap();
     for (port, number) in &ports.all {
         assert!(!is_let_in(*number, &ours, good.1.clone()).await, "what was revoked since the start, at {port}");

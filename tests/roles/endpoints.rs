@@ -7,7 +7,10 @@ use std::{
     time::Duration,
 };
 
-use forebay_edge::tls::{Acceptor, ServerOptions};
+use forebay_edge::tls::{
+    Acceptor, ServerOptions,
+    test_ca::{Authority, CertificateSpec},
+};
 use tokio::{
     io::AsyncWriteExt as _,
     net::TcpStream,
@@ -18,7 +21,6 @@ use tokio::{
 
 use crate::{
     faulty_proxy::{Fault, FaultyProxy},
-    pki::{Authority, CertificateSpec},
     role::{Role, request},
 };
 
@@ -111,7 +113,7 @@ async fn check_case(fault: Fault, serves: bool, reason: &str, beside: bool, mirr
 async fn a_gateway_survives_every_kind_of_endpoint_failure() {
     let dir = tempfile::tempdir().unwrap();
     let member = Role::member(dir.path(), &dir.path().join("data"), "http", &[]);
-    let authority = Authority::new(dir.path(), "authority");
+    let authority = Authority::new_in(dir.path(), "authority");
     let tls = Acceptor::new(ServerOptions::new(authority.sign("endpoint", &CertificateSpec::good("")))).unwrap();
     let at_a_time = Arc::new(Semaphore::new(16));
     let mut cases = JoinSet::new();

@@ -1,7 +1,5 @@
 //! Tests several gateways in front of one member, while one of them stops.
 
-use std::time::{Duration, Instant};
-
 use crate::role::{Role, forebay};
 
 const POLICY: &str = "
@@ -12,14 +10,6 @@ spec:
   flowRules:
     - {name: all, matchingPrecedence: 1, match: {}, priorityLevel: catch-all, scope: Cluster, total: {requests: 999/s}}
 ";
-
-async fn wait_until(what: &str, is_reached: impl Fn() -> bool) {
-    let began = Instant::now();
-    while !is_reached() {
-        assert!(began.elapsed() < Duration::from_secs(60), "{what}");
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
-}
 
 #[tokio::test]
 async fn a_gateway_that_stops_leaves_its_shares_and_its_address_to_the_others() {
@@ -39,15 +29,15 @@ async fn a_gateway_that_stops_leaves_its_shares_and_its_address_to_the_others() 
     for name in ["first", "second"] {
         let mut gateway = Role::spawn(dir.path(), name, "gateway", "http", &flags);
         gateway.ready();
-        wait_until("it registers", || gateway.log_text().contains("registered session")).await;
+        gateway.wait_for_log("registered session").await;
         gateways.push(gateway);
     }
-    wait_until("both have shares", || keys("forebay/gateways/") == 2).await;
+    member.wait_until("both have shares", async || keys("forebay/gateways/") == 2).await;
 
     gateways[1].end(1).await;
     // Without a delete, the key would stay for at least twelve seconds.
     assert_eq!(keys("forebay/gateways/"), 1);
-    wait_until("the first registers the address again", || keys("all/") == 1).await;
+    member.wait_until("the first registers the address again", async || keys("all/") == 1).await;
 }
 
 #[tokio::test]
@@ -62,5 +52,5 @@ async fn a_gateway_does_not_take_the_gateways_behind_it_for_a_single_member() {
     };
     let back = start("back", &member);
     let front = start("front", &back);
-    wait_until("it keeps its endpoints", || front.log_text().contains("does not follow the member list")).await;
+    front.wait_for_log("does not follow the member list").await;
 }

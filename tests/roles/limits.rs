@@ -265,17 +265,10 @@ async fn a_member_reports_a_full_quota_and_a_broken_policy_file() {
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("policy.yaml"), POLICY.replace("objects: 50", "objects: 1")).unwrap();
     let member = Role::member(dir.path(), &dir.path().join("data"), "http", &["--policy=policy.yaml"]);
-    let wait_for = async |path: &str, text: &str| {
-        let began = Instant::now();
-        while !member.ask_plain(path, "").await.contains(text) {
-            assert!(began.elapsed() < Duration::from_secs(60), "{path} lacks {text}\n{}", member.log_text());
-            tokio::time::sleep(Duration::from_millis(100)).await;
-        }
-    };
     forebay(dir.path(), &format!("ctl --endpoints=127.0.0.1:{} put /q/a 1", member.port)).unwrap();
-    wait_for("/metrics", r#"forebay_quota_used{prefix="/q/",quota="few",resource="objects"} 1"#).await;
-    wait_for("/metrics", "forebay_admission_policy_is_current 1").await;
-    wait_for("/forebay/v1/doctor", "few at /q/ uses 1 of 1 objects").await;
+    member.wait_for_page("/metrics", r#"forebay_quota_used{prefix="/q/",quota="few",resource="objects"} 1"#).await;
+    member.wait_for_page("/metrics", "forebay_admission_policy_is_current 1").await;
+    member.wait_for_page("/forebay/v1/doctor", "few at /q/ uses 1 of 1 objects").await;
 
     let from_afar = async |path: &str| member.ask_with(path, &[("x-forwarded-for", "10.0.0.1")], "").await;
     let (findings, metrics) = (from_afar("/forebay/v1/doctor").await, from_afar("/metrics").await);
@@ -283,17 +276,13 @@ async fn a_member_reports_a_full_quota_and_a_broken_policy_file() {
     assert!(!findings.contains("/q/") && !metrics.contains("/q/"), "only the operator learns prefixes");
 
     std::fs::write(dir.path().join("policy.yaml"), "kind: Nothing").unwrap();
-    wait_for("/metrics", "forebay_admission_policy_is_current 0").await;
+    member.wait_for_page("/metrics", "forebay_admission_policy_is_current 0").await;
 }
 
 /// Deletes the key with the quotas at `member` twice. Each time, it waits until `storer` has written the key.
 async fn delete_quotas_twice(dir: &Path, member: &Role, storer: &Role) {
     let delete = format!("ctl --endpoints=127.0.0.1:{} del forebay/quotas/policy", member.port);
     for _ in 0..2 {
-        let began = Instant::now();
-        while forebay(dir, &delete).unwrap().trim() != "1" {
-            assert!(began.elapsed() < Duration::from_secs(60), "{}", storer.log_text());
-            tokio::time::sleep(Duration::from_millis(250)).await;
-        }
+        storer.wait_until("the key is stored", async || forebay(dir, &delete).unwrap().trim() == "1").await;
     }
 }

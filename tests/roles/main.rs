@@ -16,7 +16,6 @@ mod mistakes;
 mod namespaces;
 mod pages;
 mod peers;
-mod pki;
 mod proxies;
 mod quotas;
 mod rights;

@@ -1,13 +1,13 @@
 //! Tests that a client stays in the namespace that a gateway's policy gives it.
 
-use forebay_edge::tls::{ClientOptions, Connector, Protocol, ServerVerification};
+use forebay_edge::tls::{
+    ClientOptions, Connector, Protocol, ServerVerification,
+    test_ca::{Authority, CertificateSpec},
+};
 use serde_json::Value;
 use tokio::net::TcpStream;
 
-use crate::{
-    pki::{Authority, CertificateSpec},
-    role::{Role, exchange, forebay, free_port, request},
-};
+use crate::role::{Role, exchange, forebay, free_port, request};
 
 const POLICY: &str = "apiVersion: forebay.dev/v1beta1\nkind: TrafficPolicy\nspec:\n  namespaces:\n    \
                       - {name: team, subjects: [user=root], prefix: team/}\n";
@@ -86,7 +86,7 @@ async fn a_certificate_or_an_agent_confines_a_json_client() {
         forebay(dir, &format!("ctl --endpoints=127.0.0.1:{} {words}", member.port)).expect(words);
     }
     std::fs::write(dir.join("policy.yaml"), POLICY.replace("user=root", "CN=team, agent=team/*")).unwrap();
-    let authority = Authority::new(dir, "ca");
+    let authority = Authority::new_in(dir, "ca");
     let front = authority.sign("front", &CertificateSpec::good(""));
     let args = [
         format!("--endpoints=127.0.0.1:{}", member.port),

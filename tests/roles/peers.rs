@@ -6,14 +6,14 @@ use std::{
     time::{Duration, Instant},
 };
 
-use forebay_edge::tls::{ClientOptions, Connector, Protocol, ServerVerification};
+use forebay_edge::tls::{
+    ClientOptions, Connector, Protocol, ServerVerification,
+    test_ca::{Authority, CertificateSpec},
+};
 use rustix::process::Signal;
 use tokio::{net::TcpStream, time::timeout};
 
-use crate::{
-    pki::{Authority, CertificateSpec},
-    role::{Role, SYSTEM_CAS, exchange, free_port, request},
-};
+use crate::role::{Role, SYSTEM_CAS, exchange, free_port, request};
 
 /// Repeats a request until the response is as expected.
 async fn eventually(what: &str, role: &Role, path: &str, body: &str, wanted: impl Fn(&str) -> bool) {
@@ -51,7 +51,7 @@ fn member(dir: &Path, ours: &Authority, name: &str, cluster: &[(String, u16)], p
 #[tokio::test(flavor = "multi_thread")]
 async fn members_accept_only_peers_signed_by_their_ca() {
     let dir = tempfile::tempdir().unwrap();
-    let (ours, theirs) = (Authority::new(dir.path(), "ours"), Authority::new(dir.path(), "theirs"));
+    let (ours, theirs) = (Authority::new_in(dir.path(), "ours"), Authority::new_in(dir.path(), "theirs"));
     let cluster: Vec<(String, u16)> = (1..=3).map(|n| (format!("m{n}"), free_port())).collect();
     for (name, _) in &cluster[..2] {
         ours.sign(name, &CertificateSpec::good(""));
@@ -83,7 +83,7 @@ async fn members_accept_only_peers_signed_by_their_ca() {
 async fn without_a_ca_file_peers_need_a_certificate_that_the_system_trusts() {
     let scratch = tempfile::tempdir().unwrap();
     let dir = scratch.path();
-    let (ours, theirs) = (Authority::new(dir, "ours"), Authority::new(dir, "theirs"));
+    let (ours, theirs) = (Authority::new_in(dir, "ours"), Authority::new_in(dir, "theirs"));
     fs::copy(ours.ca(), dir.join(SYSTEM_CAS)).unwrap();
     let (good, port) = (ours.sign("good", &CertificateSpec::good("good")), free_port());
     let args = [
@@ -125,7 +125,7 @@ async fn a_member_that_waits_for_a_quorum_answers_its_probes() {
             format!("--initial-cluster=default=http://127.0.0.1:{own},absent=http://127.0.0.1:{absent}"),
             format!("--listen-metrics-urls=http://127.0.0.1:{metrics}"),
             // etcd accepts this file although no peer uses TLS.
-            format!("--peer-trusted-ca-file={}", Authority::new(dir.path(), "ca").ca().display()),
+            format!("--peer-trusted-ca-file={}", Authority::new_in(dir.path(), "ca").ca().display()),
         ];
         let member = Role::spawn(dir.path(), role, role, "http", &args);
         let get = async |path| {
@@ -173,11 +173,8 @@ async fn a_member_logs_the_lines_of_etcd_that_start_scripts_wait_for() {
     for (token, lines) in [("same", &accepted[..]), ("other", &[r#""error":"cluster ID mismatch""#])] {
         let dir = tempfile::tempdir().unwrap();
         let members = pair(dir.path(), ["same", token]);
-        let deadline = Instant::now() + Duration::from_secs(60);
-        while !members.iter().any(|member| lines.iter().all(|line| member.log_text().contains(line))) {
-            assert!(Instant::now() < deadline, "{lines:?}\n{}", members[1].log_text());
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
+        let has_lines = |member: &Role| lines.iter().all(|line| member.log_text().contains(line));
+        members[1].wait_until(lines[0], async || members.iter().any(has_lines)).await;
     }
 }
 

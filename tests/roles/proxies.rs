@@ -88,11 +88,8 @@ async fn a_grpc_proxy_registers_applies_its_namespace_and_serves_etcds_pages() {
 
     // The key is `ns/proxies/front.example:2379`.
     let entry = r#"{"key":"bnMvcHJveGllcy9mcm9udC5leGFtcGxlOjIzNzk="}"#;
-    let deadline = Instant::now() + Duration::from_secs(60);
-    while !member.ask_plain("/v3/kv/range", entry).await.contains(r#""value""#) {
-        assert!(Instant::now() < deadline, "it does not register");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    let is_registered = async || member.ask_plain("/v3/kv/range", entry).await.contains(r#""value""#);
+    member.wait_until("the proxy registers", is_registered).await;
     let members = proxy.ask("/v3/cluster/member/list", "{}").await;
     assert!(members.contains(r#""clientURLs":["http://front.example:2379"]"#), "{members}");
     proxy.stop();

@@ -149,11 +149,7 @@ async fn start(dir: &Path) -> [Role; 2] {
         format!("--upstream-password-file={}", password.display()),
     ];
     let gateway = Role::start_plain(dir, "gateway", &args);
-    let deadline = Instant::now() + LIMIT;
-    while !gateway.ask_plain("/metrics", "").await.contains("\nforebay_mirror_serving 1") {
-        assert!(Instant::now() < deadline, "the mirror does not serve:\n{}", gateway.log_text());
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    gateway.wait_for_page("/metrics", "\nforebay_mirror_serving 1").await;
     [server, gateway]
 }
 

@@ -95,6 +95,23 @@ impl Role {
         fs::read_to_string(&self.log).unwrap_or_default()
     }
 
+    /// Waits up to a minute until a condition holds. Fails with this role's log.
+    pub async fn wait_until(&self, what: &str, holds: impl AsyncFn() -> bool) {
+        let began = Instant::now();
+        while !holds().await {
+            assert!(began.elapsed() < Duration::from_secs(60), "{what}\n{}", self.log_text());
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    }
+
+    pub async fn wait_for_log(&self, text: &str) {
+        self.wait_until(text, async || self.log_text().contains(text)).await;
+    }
+
+    pub async fn wait_for_page(&self, path: &str, text: &str) {
+        self.wait_until(text, async || self.ask_plain(path, "").await.contains(text)).await;
+    }
+
     /// Returns the fields of `/proc/PID/stat` after the program's name. The first one is the state.
     fn stat(&self) -> Vec<String> {
         let stat = fs::read_to_string(format!("/proc/{}/stat", self.child.id())).unwrap();

@@ -6,16 +6,16 @@ use std::{
     time::{Duration, Instant},
 };
 
-use forebay_edge::tls::{ClientOptions, Connector, KeyPair, Protocol, ServerVerification};
+use forebay_edge::tls::{
+    ClientOptions, Connector, KeyPair, Protocol, ServerVerification,
+    test_ca::{Authority, CertificateSpec},
+};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::{TcpSocket, TcpStream, UnixStream},
 };
 
-use crate::{
-    pki::{Authority, CertificateSpec},
-    role::{Role, exchange, forebay, free_port, program, request, single_member_flags},
-};
+use crate::role::{Role, exchange, forebay, free_port, program, request, single_member_flags};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn members_reach_each_other_by_unix_sockets() {
@@ -71,7 +71,7 @@ async fn a_server_serves_clients_on_unix_sockets() {
 /// Starts a member with the sockets `clear.sock`, `localhost:1` and `other.sock` in `dir`. The last two use TLS, with a
 /// certificate for `localhost`. Returns the member and the flag that trusts it.
 fn member_with_sockets(dir: &Path) -> (Role, String) {
-    let authority = Authority::new(dir, "ca");
+    let authority = Authority::new_in(dir, "ca");
     let KeyPair { certificate, key } = authority.sign("member", &CertificateSpec::good("member"));
     let flags = [
         format!("--listen-client-urls=unix://{}/clear.sock,unixs://localhost:1,unixs://other.sock", dir.display()),
@@ -198,11 +198,7 @@ async fn the_metrics_page_shows_that_the_peer_port_is_full() {
     }
     // The client port must not reach the limit itself.
     drop(peers);
-    let began = Instant::now();
-    while server.open_files() > 100 {
-        assert!(began.elapsed() < Duration::from_secs(60), "{}", server.open_files());
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    server.wait_until("the connections are closed", async || server.open_files() <= 100).await;
     let page = server.ask_plain("/metrics", "").await;
     assert!(page.contains("forebay_ports_at_connection_limit{limit=\"open_files\"} 1\n"), "{page}");
 }

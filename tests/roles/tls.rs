@@ -1,17 +1,13 @@
 //! Tests the server's certificate: a gateway verifies it, and the doctor reports when it has expired.
 
-use std::{
-    path::Path,
-    process::Command,
-    time::{Duration, Instant},
+use std::{path::Path, process::Command};
+
+use forebay_edge::tls::{
+    ClientOptions, Connector, Protocol, ServerVerification,
+    test_ca::{Authority, CertificateSpec},
 };
 
-use forebay_edge::tls::{ClientOptions, Connector, Protocol, ServerVerification};
-
-use crate::{
-    pki::{Authority, CertificateSpec},
-    role::{Role, free_port, program},
-};
+use crate::role::{Role, free_port, program};
 
 /// Starts a server that creates a self-signed certificate in `data`.
 pub fn server(dir: &Path, data: &Path) -> Role {
@@ -62,11 +58,7 @@ async fn a_gateway_and_its_server_are_encrypted_and_verified_on_both_sides() {
     for role in [&server, &gateway] {
         let refusal = role.ask_plain("/version", "").await;
         assert!(refusal.starts_with("HTTP/1.0 400 ") && refusal.contains("Use https://"), "{refusal}");
-        let began = Instant::now();
-        while !role.log_text().contains("plain HTTP request on a TLS port") {
-            assert!(began.elapsed() < Duration::from_secs(10), "{}", role.log_text());
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
+        role.wait_for_log("plain HTTP request on a TLS port").await;
     }
 }
 
@@ -117,7 +109,7 @@ async fn a_gateway_does_not_trust_an_endpoint_that_it_cannot_verify() {
 async fn the_doctor_and_the_member_itself_report_an_expired_certificate() {
     let dir = tempfile::tempdir().unwrap();
     let spec = CertificateSpec { expired: true, ..CertificateSpec::good("member") };
-    let pair = Authority::new(dir.path(), "ca").sign("member", &spec);
+    let pair = Authority::new_in(dir.path(), "ca").sign("member", &spec);
     let flags = [format!("--cert-file={}", pair.certificate.display()), format!("--key-file={}", pair.key.display())];
     let server = Role::member(dir.path(), &dir.path().join("data"), "https", &[&flags[0], &flags[1]]);
 
@@ -133,7 +125,7 @@ async fn the_doctor_and_the_member_itself_report_an_expired_certificate() {
 #[tokio::test]
 async fn a_member_reports_a_ca_file_in_which_every_certificate_has_expired() {
     let dir = tempfile::tempdir().unwrap();
-    let authority = Authority::new(dir.path(), "ca");
+    let authority = Authority::new_in(dir.path(), "ca");
     let expired = authority.sign("old", &CertificateSpec { expired: true, ..CertificateSpec::good("old") }).certificate;
     let renewed = dir.path().join("renewed.pem");
     std::fs::write(&renewed, [&expired, &authority.ca()].map(|path| std::fs::read(path).unwrap()).concat()).unwrap();

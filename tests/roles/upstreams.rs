@@ -2,18 +2,17 @@
 
 use std::{net::SocketAddr, time::Duration};
 
-use forebay_edge::tls::{Acceptor, KeyPair, ServerOptions};
+use forebay_edge::tls::{
+    Acceptor, KeyPair, ServerOptions,
+    test_ca::{Authority, CertificateSpec},
+};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::TcpListener,
     sync::mpsc,
-    time::Instant,
 };
 
-use crate::{
-    pki::{Authority, CertificateSpec},
-    role::Role,
-};
+use crate::role::Role;
 
 /// Starts an endpoint with this certificate. Reports for each connection whether the gateway sent anything after the
 /// handshake.
@@ -43,14 +42,14 @@ async fn endpoint(identity: KeyPair, what: &'static str, told: mpsc::UnboundedSe
 #[tokio::test(flavor = "multi_thread")]
 async fn a_gateway_sends_nothing_to_an_endpoint_with_the_wrong_identity() {
     let dir = tempfile::tempdir().unwrap();
-    let (ours, theirs) = (Authority::new(dir.path(), "ours"), Authority::new(dir.path(), "theirs"));
+    let (ours, theirs) = (Authority::new_in(dir.path(), "ours"), Authority::new_in(dir.path(), "theirs"));
     let good = CertificateSpec::good("");
-    let elsewhere = CertificateSpec { names: vec!["other.example", "127.0.0.2"], ..good.clone() };
-    let client = vec![rcgen::ExtendedKeyUsagePurpose::ClientAuth];
+    let elsewhere = CertificateSpec { names: &["other.example", "127.0.0.2"], ..good };
+    let client = &[rcgen::ExtendedKeyUsagePurpose::ClientAuth];
     let served = [
         ("a good one", ours.sign("good", &good), true),
         ("one of another authority", theirs.sign("other", &good), false),
-        ("an expired one", ours.sign("late", &CertificateSpec { expired: true, ..good.clone() }), false),
+        ("an expired one", ours.sign("late", &CertificateSpec { expired: true, ..good }), false),
         ("one for another host", ours.sign("elsewhere", &elsewhere), false),
         ("one for clients", ours.sign("client", &CertificateSpec { usages: client, ..good }), false),
     ];
@@ -81,7 +80,7 @@ async fn a_gateway_sends_nothing_to_an_endpoint_with_the_wrong_identity() {
 #[tokio::test(flavor = "multi_thread")]
 async fn mistakes_with_tls_to_an_endpoint_are_named_with_their_fix() {
     let dir = tempfile::tempdir().unwrap();
-    let (ours, theirs) = (Authority::new(dir.path(), "ours"), Authority::new(dir.path(), "theirs"));
+    let (ours, theirs) = (Authority::new_in(dir.path(), "ours"), Authority::new_in(dir.path(), "theirs"));
     let plain = Role::member(dir.path(), &dir.path().join("data"), "http", &[]);
     let (sender, _received) = mpsc::unbounded_channel();
     let foreign = endpoint(theirs.sign("other", &CertificateSpec::good("")), "foreign", sender).await;
@@ -108,10 +107,6 @@ async fn mistakes_with_tls_to_an_endpoint_are_named_with_their_fix() {
     for (number, (port, more, expected)) in cases.into_iter().enumerate() {
         let args = [format!("--endpoints=https://localhost:{port}"), format!("--cacert={}", ours.ca().display())];
         let gateway = Role::spawn(dir.path(), &format!("gateway-{number}"), "gateway", "http", &[&args, more].concat());
-        let deadline = Instant::now() + Duration::from_secs(30);
-        while !gateway.log_text().contains(expected) {
-            assert!(Instant::now() < deadline, "{expected}\n{}", gateway.log_text());
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
+        gateway.wait_for_log(expected).await;
     }
 }

@@ -1,159 +1,17 @@
 use std::{fs, net::SocketAddr, path::Path};
 
 use rcgen::{
-    BasicConstraints, CertificateParams, CertificateRevocationListParams, CertifiedIssuer, CustomExtension, DnType,
-    ExtendedKeyUsagePurpose, IsCa, Issuer, KeyIdMethod, KeyUsagePurpose, RevokedCertParams, SanType, SerialNumber,
-    date_time_ymd,
+    BasicConstraints, CertificateParams, CertifiedIssuer, DnType, ExtendedKeyUsagePurpose, IsCa, date_time_ymd,
 };
-use tempfile::TempDir;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, duplex};
 
-use super::*;
+use super::{
+    test_ca::{Authority, CertificateSpec, INTERMEDIATE_SERIAL},
+    *,
+};
 
 mod revocation;
 mod trust;
-
-/// The serial number of every [`Authority::below`].
-const INTERMEDIATE_SERIAL: u64 = 1000;
-
-/// A certificate authority that writes the certificates that it signs to files.
-struct Authority {
-    dir: TempDir,
-    issuer: CertifiedIssuer<'static, rcgen::KeyPair>,
-}
-
-/// The content of a certificate to be signed.
-struct CertificateSpec<'a> {
-    common_name: &'a str,
-    names: &'a [&'a str],
-    usage: ExtendedKeyUsagePurpose,
-    expired: bool,
-    is_authority: bool,
-    serial: u64,
-    /// The OID of an additional extension.
-    critical_extension: Option<&'a [u64]>,
-}
-
-impl<'a> CertificateSpec<'a> {
-    fn server(names: &'a [&'a str]) -> CertificateSpec<'a> {
-        let usage = ExtendedKeyUsagePurpose::ServerAuth;
-        CertificateSpec {
-            common_name: "",
-            names,
-            usage,
-            expired: false,
-            is_authority: false,
-            serial: 1,
-            critical_extension: None,
-        }
-    }
-
-    fn client(common_name: &'a str) -> CertificateSpec<'a> {
-        let usage = ExtendedKeyUsagePurpose::ClientAuth;
-        CertificateSpec {
-            common_name,
-            names: &[],
-            usage,
-            expired: false,
-            is_authority: false,
-            serial: 2,
-            critical_extension: None,
-        }
-    }
-}
-
-impl Authority {
-    fn new(name: &str) -> Authority {
-        Authority::with(name, |_| {})
-    }
-
-    /// An authority whose certificate differs from the usual one.
-    fn with(name: &str, change: fn(&mut CertificateParams)) -> Authority {
-        let mut params = CertificateParams::default();
-        params.distinguished_name.push(DnType::CommonName, name);
-        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-        change(&mut params);
-        let issuer = CertifiedIssuer::self_signed(params, rcgen::KeyPair::generate().unwrap()).unwrap();
-        let dir = tempfile::tempdir().unwrap();
-        fs::write(dir.path().join("ca.pem"), issuer.pem()).unwrap();
-        Authority { dir, issuer }
-    }
-
-    /// An authority that `other` signed. It may sign only leaf certificates.
-    fn below(other: &Authority, name: &str) -> Authority {
-        let mut params = CertificateParams::default();
-        params.distinguished_name.push(DnType::CommonName, name);
-        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
-        params.serial_number = Some(SerialNumber::from(INTERMEDIATE_SERIAL));
-        let issuer: &Issuer<'_, _> = &other.issuer;
-        let issuer = CertifiedIssuer::signed_by(params, rcgen::KeyPair::generate().unwrap(), issuer).unwrap();
-        let dir = tempfile::tempdir().unwrap();
-        fs::write(dir.path().join("ca.pem"), issuer.pem()).unwrap();
-        Authority { dir, issuer }
-    }
-
-    fn path(&self, name: &str) -> PathBuf {
-        self.dir.path().join(name)
-    }
-
-    fn ca(&self) -> PathBuf {
-        self.path("ca.pem")
-    }
-
-    fn sign(&self, file: &str, wanted: &CertificateSpec<'_>) -> KeyPair {
-        let (uris, names): (Vec<String>, Vec<String>) =
-            wanted.names.iter().map(|&name| name.to_owned()).partition(|name| name.contains("://"));
-        let mut params = CertificateParams::new(names).unwrap();
-        params.subject_alt_names.extend(uris.into_iter().map(|uri| SanType::URI(uri.try_into().unwrap())));
-        if let Some(id) = wanted.critical_extension {
-            // The content is a list with the policy `anyPolicy`.
-            let mut extension = CustomExtension::from_oid_content(id, vec![0x30, 8, 0x30, 6, 6, 4, 0x55, 0x1d, 32, 0]);
-            extension.set_criticality(true);
-            params.custom_extensions.push(extension);
-        }
-        params.distinguished_name.remove(DnType::CommonName);
-        if !wanted.common_name.is_empty() {
-            params.distinguished_name.push(DnType::OrganizationName, "forebay");
-            params.distinguished_name.push(DnType::CommonName, wanted.common_name);
-        }
-        params.extended_key_usages = vec![wanted.usage.clone()];
-        params.serial_number = Some(SerialNumber::from(wanted.serial));
-        if wanted.is_authority {
-            params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        }
-        if wanted.expired {
-            params.not_before = date_time_ymd(2001, 1, 1);
-            params.not_after = date_time_ymd(2002, 1, 1);
-        }
-        let key = rcgen::KeyPair::generate().unwrap();
-        let issuer: &Issuer<'_, _> = &self.issuer;
-        let certificate = params.signed_by(&key, issuer).unwrap();
-        let pair = KeyPair { certificate: self.path(&format!("{file}.pem")), key: self.path(&format!("{file}.key")) };
-        fs::write(&pair.certificate, certificate.pem()).unwrap();
-        fs::write(&pair.key, key.serialize_pem()).unwrap();
-        pair
-    }
-
-    fn revoke(&self, serials: &[u64]) -> Vec<u8> {
-        let revoked = |serial: &u64| RevokedCertParams {
-            serial_number: SerialNumber::from(*serial),
-            revocation_time: date_time_ymd(2020, 1, 1),
-            reason_code: None,
-            invalidity_date: None,
-        };
-        let params = CertificateRevocationListParams {
-            this_update: date_time_ymd(2020, 1, 1),
-            next_update: date_time_ymd(2020, 1, 2),
-            crl_number: SerialNumber::from(1),
-            issuing_distribution_point: None,
-            revoked_certs: serials.iter().map(revoked).collect(),
-            key_identifier_method: KeyIdMethod::Sha256,
-        };
-        let issuer: &Issuer<'_, _> = &self.issuer;
-        params.signed_by(issuer).unwrap().der().to_vec()
-    }
-}
 
 fn append(files: &[&Path], to: &Path) -> PathBuf {
     fs::write(to, files.iter().flat_map(|file| fs::read(file).unwrap()).collect::<Vec<_>>()).unwrap();
@@ -242,7 +100,8 @@ async fn the_client_certificate_decides_access_and_identity() {
     let asks = ServerOptions { revoked: Some(ours.path("crl")), ..asking(&ours) };
     let asks_nothing = ServerOptions { verify: ClientVerification::None, revoked: None, ..asks.clone() };
     let expired = CertificateSpec { expired: true, ..CertificateSpec::client("late") };
-    let wrong_use = CertificateSpec { usage: ExtendedKeyUsagePurpose::ServerAuth, ..CertificateSpec::client("server") };
+    let wrong_use =
+        CertificateSpec { usages: &[ExtendedKeyUsagePurpose::ServerAuth], ..CertificateSpec::client("server") };
     let shown = [
         ("no certificate", None, Err("server: peer sent no certificates")),
         ("a good one", Some(ours.sign("good", &CertificateSpec::client("alice"))), Ok(Some("alice"))),

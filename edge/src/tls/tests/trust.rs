@@ -30,7 +30,7 @@ async fn clients_are_verified_by_the_rules_of_etcd() {
     let (ours, theirs) = (Authority::new("ours"), Authority::new("theirs"));
     let between = Authority::below(&ours, "between");
     let authority = |name| CertificateSpec { is_authority: true, ..CertificateSpec::client(name) };
-    let any = CertificateSpec { usage: ExtendedKeyUsagePurpose::Any, ..CertificateSpec::client("any") };
+    let any = CertificateSpec { usages: &[ExtendedKeyUsagePurpose::Any], ..CertificateSpec::client("any") };
     let through = |pair: KeyPair| {
         let certificate = append(&[&pair.certificate, &between.ca()], &pair.key.with_extension("chain"));
         KeyPair { certificate, ..pair }
