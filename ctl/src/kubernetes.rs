@@ -5,32 +5,13 @@
 
 use std::collections::BTreeMap;
 
-use bytes::Bytes;
 use forebay_proto::mvccpb::KeyValue;
+use forebay_utl::kubernetes::{Envelope, MAGIC, TypeMeta};
 use prost::Message;
 use serde_json::{Map, Value, json};
 
-/// The prefix of protobuf objects.
-const MAGIC: &[u8] = b"k8s\0";
 /// The prefix of encrypted objects. The names of provider, version and key follow it.
 const ENCRYPTED: &[u8] = b"k8s:enc:";
-
-/// `runtime.Unknown`.
-#[derive(Clone, PartialEq, Message)]
-struct Envelope {
-    #[prost(message, optional, tag = "1")]
-    type_meta: Option<TypeMeta>,
-    #[prost(bytes = "bytes", tag = "2")]
-    raw: Bytes,
-}
-
-#[derive(Clone, PartialEq, Message)]
-struct TypeMeta {
-    #[prost(string, tag = "1")]
-    api_version: String,
-    #[prost(string, tag = "2")]
-    kind: String,
-}
 
 /// The beginning of every object.
 #[derive(Clone, PartialEq, Message)]
@@ -163,7 +144,7 @@ fn envelope_of(envelope: &[u8], revision: i64) -> Option<String> {
 mod tests {
     use super::*;
 
-    fn shown(value: impl Into<Bytes>) -> String {
+    fn shown(value: impl Into<bytes::Bytes>) -> String {
         let kv = KeyValue { value: value.into(), mod_revision: 42, ..KeyValue::default() };
         String::from_utf8(show(&kv)).expect("text")
     }

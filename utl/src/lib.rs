@@ -27,6 +27,7 @@ pub mod status;
 pub mod verify;
 
 pub mod gotext;
+pub mod kubernetes;
 pub mod prototext;
 pub mod table;
 

@@ -3,25 +3,7 @@
 
 use prost::Message;
 
-/// The prefix of objects that are stored as protobuf.
-const MAGIC: &[u8] = b"k8s\0";
-
-/// The message `runtime.Unknown`: an object and its type.
-#[derive(Clone, PartialEq, Message)]
-struct Envelope {
-    #[prost(message, optional, tag = "1")]
-    type_meta: Option<TypeMeta>,
-    #[prost(bytes = "bytes", tag = "2")]
-    raw: bytes::Bytes,
-}
-
-#[derive(Clone, PartialEq, Message)]
-struct TypeMeta {
-    #[prost(string, tag = "1")]
-    api_version: String,
-    #[prost(string, tag = "2")]
-    kind: String,
-}
+use crate::kubernetes::{Envelope, MAGIC, TypeMeta};
 
 /// The start of every object: its metadata is the first field.
 #[derive(Clone, PartialEq, Message)]
