@@ -21,9 +21,6 @@ pub struct Config {
     /// Largest request message. If this is below the upstream's limit, the gateway refuses requests that the upstream
     /// would accept.
     pub max_message_bytes: usize,
-    /// How many gateways a call may pass through. A small number ends a forwarding loop early. It must be at least the
-    /// number of gateways that are stacked on purpose.
-    pub max_hops: usize,
     /// ID of this gateway among gateways that forward to each other.
     pub id: GatewayId,
     /// Upstream user for the gateway's own calls. The gateway writes its own keys and announces quotas as this user.
@@ -51,7 +48,6 @@ impl Default for Config {
             endpoint_sync: None,
             registration: None,
             max_message_bytes: MAX_MESSAGE_BYTES,
-            max_hops: 4,
             id: GatewayId::random(),
             user: None,
             mirror: None,

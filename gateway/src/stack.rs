@@ -56,7 +56,7 @@ pub(crate) fn build(
         // During a shutdown: ends streams and calls that wait for a lock, and lets other calls finish.
         .layer(layer_fn(|inner| DrainLayer::new(inner, draining.clone())))
         // Refuses calls that go in circles between gateways.
-        .layer(layer_fn(|inner| LoopGuardLayer::new(inner, config.id, config.max_hops, is_remote_upstream)))
+        .layer(layer_fn(|inner| LoopGuardLayer::new(inner, config.id, is_remote_upstream)))
         // Ends a call at its deadline, so that `ErrorMappingLayer` can choose the status of an interrupted write.
         .layer(layer_fn(DeadlineLayer::new))
         // Finds out who asks for what, applies limits, and settles the cost when the response has passed.

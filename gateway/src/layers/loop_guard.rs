@@ -13,22 +13,23 @@ use crate::{
     request::call::{Call, CallFailure, Handler},
 };
 
+/// How many gateways a call may pass through, this one included. A small number ends a forwarding loop early.
+const HOPS_MAX: usize = 4;
+
 /// Layer that refuses calls that go in circles.
 #[derive(Debug)]
 pub(crate) struct LoopGuardLayer<S> {
     inner: S,
     id: HeaderValue,
-    hops_max: usize,
     /// True if the upstream may forward calls to other gateways. A member in this process never does.
     is_remote_upstream: bool,
 }
 
 impl<S> LoopGuardLayer<S> {
-    /// Lets a call pass through at most `hops_max` gateways, this one included. Without `is_remote_upstream`, calls are
-    /// not checked.
-    pub(crate) fn new(inner: S, id: GatewayId, hops_max: usize, is_remote_upstream: bool) -> LoopGuardLayer<S> {
+    /// Without `is_remote_upstream`, calls are not checked.
+    pub(crate) fn new(inner: S, id: GatewayId, is_remote_upstream: bool) -> LoopGuardLayer<S> {
         let id = HeaderValue::try_from(id.to_string()).expect("an id is hexadecimal");
-        LoopGuardLayer { inner, id, hops_max, is_remote_upstream }
+        LoopGuardLayer { inner, id, is_remote_upstream }
     }
 
     fn via(&self, hops: Option<&HeaderValue>) -> Result<HeaderValue, Status> {
@@ -37,8 +38,8 @@ impl<S> LoopGuardLayer<S> {
         if hops.split(',').any(|hop| self.id == hop) {
             return Err(Status::failed_precondition(LOOP));
         }
-        if hops.split(',').count() >= self.hops_max {
-            let text = format!("forebay: the call passed through more than {} gateways", self.hops_max);
+        if hops.split(',').count() >= HOPS_MAX {
+            let text = format!("forebay: the call passed through more than {HOPS_MAX} gateways");
             return Err(Status::failed_precondition(text));
         }
         let extended = [hops.as_bytes(), b",", self.id.as_bytes()].concat();
@@ -63,14 +64,15 @@ mod tests {
 
     #[test]
     fn a_call_passes_each_gateway_once_and_its_hops_are_limited() {
-        let [a, b, c] = [1, 2, 3].map(|id| LoopGuardLayer::new((), GatewayId(id), 2, true));
+        let [a, b, c, d, e] = [1, 2, 3, 4, 5].map(|id| LoopGuardLayer::new((), GatewayId(id), true));
         let first = a.via(None).unwrap();
         let second = b.via(Some(&first)).unwrap();
         assert_eq!(second, "0000000000000001,0000000000000002");
         assert_eq!(a.via(Some(&second)).unwrap_err().message(), LOOP);
+        let fourth = d.via(Some(&c.via(Some(&second)).unwrap())).unwrap();
         assert_eq!(
-            c.via(Some(&second)).unwrap_err().message(),
-            "forebay: the call passed through more than 2 gateways"
+            e.via(Some(&fourth)).unwrap_err().message(),
+            "forebay: the call passed through more than 4 gateways"
         );
     }
 }

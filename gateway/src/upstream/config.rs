@@ -13,10 +13,6 @@ pub struct PoolConfig {
     pub keepalive_interval: Duration,
     /// How long a ping may stay unanswered before the gateway gives up the connection.
     pub keepalive_timeout: Duration,
-    /// How often the gateway checks the health of an endpoint.
-    pub probe_interval: Duration,
-    /// How long a health check may take before other endpoints are preferred.
-    pub probe_timeout: Duration,
     /// How long a call waits for an endpoint, unless its own deadline is earlier.
     pub hold: Duration,
 }
@@ -24,6 +20,11 @@ pub struct PoolConfig {
 /// Shortest keepalive interval. etcd closes connections that ping more often than every 5 s; the sixth second allows
 /// for clock jitter.
 pub const KEEPALIVE_MIN: Duration = Duration::from_secs(6);
+
+/// How often the gateway checks the health of an endpoint.
+pub(super) const PROBE_INTERVAL: Duration = Duration::from_secs(5);
+/// How long a health check may take before other endpoints are preferred.
+pub(super) const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long a member may be silent or without a leader before calls are ended. A short pause or an election is no
 /// reason, because many clients would reconnect at once.
@@ -36,8 +37,6 @@ impl Default for PoolConfig {
             connect_timeout: Duration::from_secs(2),
             keepalive_interval: Duration::from_secs(10),
             keepalive_timeout: Duration::from_secs(5),
-            probe_interval: Duration::from_secs(5),
-            probe_timeout: Duration::from_secs(2),
             hold: Duration::from_secs(2),
         }
     }

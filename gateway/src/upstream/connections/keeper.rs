@@ -20,7 +20,7 @@ use super::{
 };
 use crate::upstream::{
     Connector,
-    config::PoolConfig,
+    config::{PROBE_INTERVAL, PROBE_TIMEOUT, PoolConfig},
     endpoint::Endpoint,
     health::{EndpointHealth, EndpointRank, probe::probe},
 };
@@ -76,7 +76,7 @@ pub(crate) async fn keep_connected(
         regular: config.connections.max(1),
         additional_max: ConnectionSet::ADDITIONAL_MAX,
         connect_timeout: config.connect_timeout,
-        handshake_timeout: config.probe_timeout.max(config.connect_timeout),
+        handshake_timeout: PROBE_TIMEOUT.max(config.connect_timeout),
     };
     let _clearing = EndpointCleanup(Arc::clone(&endpoint));
     let (reports, mut reported) = mpsc::unbounded_channel();
@@ -239,8 +239,7 @@ impl ConnectionTask {
     /// Probes the connection while it is regular, and closes it when it is additional and idle. Returns when it has
     /// ended.
     async fn serve(&self, connection: &Arc<Connection>, mut driving: DriverTask) {
-        let PoolConfig { probe_interval, probe_timeout, .. } = *self.config;
-        let mut probing = time::interval_at(Instant::now() + probe_interval, probe_interval);
+        let mut probing = time::interval_at(Instant::now() + PROBE_INTERVAL, PROBE_INTERVAL);
         probing.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut idle_intervals = 0;
         loop {
@@ -255,7 +254,7 @@ impl ConnectionTask {
                 _ = probing.tick() => {}
             }
             if self.endpoint.connections.is_regular(connection) {
-                let probe_timeout = self.endpoint.round_trip.extend(probe_timeout);
+                let probe_timeout = self.endpoint.round_trip.extend(PROBE_TIMEOUT);
                 let health = time::timeout(probe_timeout, probe(connection, &self.via)).await.ok();
                 if !connection.sender.is_closed() {
                     self.report(ConnectionReport::Answers(health.is_some()));
