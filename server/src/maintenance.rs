@@ -7,6 +7,7 @@ pub(crate) mod compactor;
 pub(crate) mod corruption;
 pub(crate) mod disk_space;
 pub(crate) mod memory;
+pub(crate) mod outage;
 pub(crate) mod requests;
 mod shrink;
 pub(crate) mod stall;

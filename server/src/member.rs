@@ -27,7 +27,7 @@ use crate::{
     backend::Backend,
     config::Config,
     lease::Lessor,
-    maintenance::{disk_space::DiskReserve, memory::MemoryLimit, stall::StallState},
+    maintenance::{disk_space::DiskReserve, memory::MemoryLimit, outage::Outages, stall::StallState},
     membership::cluster::{self, ClusterView},
     metrics::Metrics,
     peer::Peers,
@@ -77,6 +77,7 @@ pub(crate) struct MemberInner {
     /// Limits the streams that have thousands of unanswered lease renewals.
     pub(crate) long_renewal_queues: Arc<Semaphore>,
     pub(crate) stall: StallState,
+    pub(crate) outages: Mutex<Outages>,
     pub(crate) stopping: Drain,
     /// Notified repeatedly while there is no leader, once that has lasted for a long time.
     pub(crate) leader_lost: watch::Sender<()>,
@@ -163,6 +164,16 @@ impl Member {
     /// Returns true if this member knows a leader, and is able to follow it.
     pub fn has_leader(&self) -> bool {
         self.raft_status().leader != 0 && !self.0.stall.is_left_behind()
+    }
+
+    /// Returns true if this member had no leader within this period. The first election of a new member does not count.
+    pub fn was_leaderless_within(&self, period: Duration) -> bool {
+        self.0.outages.lock().was_leaderless_within(Instant::now(), period)
+    }
+
+    /// Returns true if the raft thread or the whole process stood still for an election timeout within this period.
+    pub fn has_halted_within(&self, period: Duration) -> bool {
+        self.0.outages.lock().has_halted_within(Instant::now(), period)
     }
 
     /// Resolves when there has been no leader for a long time. etcd then ends the streams that require a leader.

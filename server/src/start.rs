@@ -9,7 +9,7 @@ use std::{
     path::Path,
     sync::Arc,
     thread,
-    time::{Duration, SystemTime, UNIX_EPOCH},
+    time::{Duration, Instant, SystemTime, UNIX_EPOCH},
 };
 
 use forebay_edge::{
@@ -46,6 +46,7 @@ use crate::{
         corruption,
         disk_space::{self, DiskReserve},
         memory::MemoryLimit,
+        outage::Outages,
         requests::{MAINTENANCE_MAX, SNAPSHOTS_MAX},
         stall::{self, StallState},
         upkeep,
@@ -101,6 +102,7 @@ pub async fn start_on(
     let (dir, db, state, log) = blocking(move || open_files(&task_config, &task_memory, task_disk)).await?;
     let timeouts = Timeouts { read: config.peer_read_timeout, write: config.peer_write_timeout };
     let client = PeerClient::new(peer_ports.connector, timeouts, config.local_address());
+    let is_restart = log.is_some();
     let plan = match log {
         Some(_) => bootstrap::replan(&config),
         None => {
@@ -249,6 +251,7 @@ pub async fn start_on(
         progress_interval: config.watch_progress_notify_interval,
     };
     let start_ms = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64;
+    let outages = Mutex::new(Outages::new(Instant::now(), config.election_timeout, is_restart));
     let member = Member(Arc::new(MemberInner {
         config,
         cluster_id,
@@ -277,6 +280,7 @@ pub async fn start_on(
         long_renewal_queues: Arc::new(Semaphore::new(LONG_QUEUES_MAX)),
         stopping: Drain::default(),
         stall: StallState::default(),
+        outages,
         leader_lost: watch::Sender::default(),
         failed,
         raft_ended,

@@ -1,6 +1,6 @@
 //! The member of `up`, as the gateway in the same process sees it.
 
-use std::fmt;
+use std::{fmt, time::Duration};
 
 use forebay_gateway::LocalMember;
 use forebay_proto::KeyRange;
@@ -18,8 +18,12 @@ impl LocalMember for BundledMember {
         self.0.count_public_keys(ranges)
     }
 
-    fn has_leader(&self) -> bool {
-        self.0.has_leader()
+    fn was_leaderless_within(&self, period: Duration) -> bool {
+        self.0.was_leaderless_within(period)
+    }
+
+    fn has_halted_within(&self, period: Duration) -> bool {
+        self.0.has_halted_within(period)
     }
 }
 

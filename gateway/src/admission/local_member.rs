@@ -1,6 +1,6 @@
 //! The interface to a member in the same process, which admission uses without a call.
 
-use std::fmt::Debug;
+use std::{fmt::Debug, time::Duration};
 
 use forebay_proto::KeyRange;
 use http::HeaderMap;
@@ -14,6 +14,9 @@ pub trait LocalMember: Debug + Send + Sync {
     /// many keys there are in a range that it may not read.
     fn count_keys(&self, ranges: &[KeyRange]) -> Option<u64>;
 
-    /// Returns true if the member knows a leader, and is able to follow it.
-    fn has_leader(&self) -> bool;
+    /// Returns true if the member had no leader within this period.
+    fn was_leaderless_within(&self, period: Duration) -> bool;
+
+    /// Returns true if the member stood still within this period, as on a stalled disk or a paused machine.
+    fn has_halted_within(&self, period: Duration) -> bool;
 }

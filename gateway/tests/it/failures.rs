@@ -9,10 +9,12 @@ use std::{
     time::Duration,
 };
 
-use forebay_gateway::Config;
-use forebay_proto::methods::RANGE;
+use forebay_gateway::{Config, LocalMember};
+use forebay_proto::{KeyRange, methods::RANGE};
 use futures::future::join_all;
 use h2::Reason;
+use http::HeaderMap;
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::{
@@ -421,4 +423,49 @@ async fn calls_that_get_no_seat_because_of_an_outage_may_be_retried() {
     setup.fakes[0].set_status(|status| status.leader = 0);
     sleep(Duration::from_secs(60)).await;
     assert_eq!(statuses_of_burst().await, [done, never_left].into(), "while it has no leader");
+}
+
+/// A member in the gateway's process, whose outages a test sets.
+#[derive(Debug, Default)]
+struct MemberWithOutages {
+    leaderless_at: Mutex<Option<Instant>>,
+    halted_at: Mutex<Option<Instant>>,
+}
+
+impl LocalMember for MemberWithOutages {
+    fn user_of_token(&self, _: &HeaderMap) -> Option<String> {
+        None
+    }
+
+    fn count_keys(&self, _: &[KeyRange]) -> Option<u64> {
+        None
+    }
+
+    fn was_leaderless_within(&self, period: Duration) -> bool {
+        self.leaderless_at.lock().is_some_and(|at| at.elapsed() <= period)
+    }
+
+    fn has_halted_within(&self, period: Duration) -> bool {
+        self.halted_at.lock().is_some_and(|at| at.elapsed() <= period)
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn calls_that_get_no_seat_after_an_outage_of_a_local_member_may_be_retried() {
+    let member = Arc::new(MemberWithOutages::default());
+    let mut config = Config::default();
+    config.admission.local_member = Some(member.clone());
+    let setup = Setup::with(1, config).await;
+    let api = setup.gateway.api();
+    let codes_of_burst = async || {
+        (0..1000).for_each(|_| _ = setup.fakes[0].then(FakeAction::Slow(Duration::from_secs(3), "done")));
+        let puts = (0..1000).map(|_| call(&api, request(PUT, "p")));
+        join_all(puts).await.iter().map(|put| put.status().0).collect::<BTreeSet<_>>()
+    };
+    for outage_at in [&member.leaderless_at, &member.halted_at] {
+        assert_eq!(codes_of_burst().await, [0, 8].into(), "overload");
+        *outage_at.lock() = Some(Instant::now());
+        assert_eq!(codes_of_burst().await, [0, UNAVAILABLE].into());
+        sleep(Duration::from_secs(15)).await;
+    }
 }

@@ -278,6 +278,7 @@ async fn without_a_quorum_streams_that_require_a_leader_end_and_others_go_on() {
     for mut open in [watching, renewing, silent] {
         assert_eq!(refusal(open.next_bytes().await), no_leader);
     }
+    assert!(node.member.was_leaderless_within(missed.elapsed()));
     let waited = missed.elapsed();
     assert!((Duration::from_secs(2)..Duration::from_secs(6)).contains(&waited), "{waited:?}");
 

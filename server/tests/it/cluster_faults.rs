@@ -130,6 +130,7 @@ async fn k17_a_stalled_member_says_so_and_names_no_leader_while_the_others_go_on
     assert_eq!(stalled.status(StatusRequest {}).await.unwrap().leader, 0);
     assert!(probes.read(false).await.unwrap_err().message().contains("stalled"));
     assert!(probes.read(true).await.is_ok(), "a restart would not help");
+    assert!(stalled.member.has_halted_within(Duration::from_secs(2)));
     eventually("it works again", || async { stalled.member.has_leader() && probes.read(false).await.is_ok() }).await;
 }
 

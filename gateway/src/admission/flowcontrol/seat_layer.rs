@@ -30,7 +30,6 @@ use forebay_policies::{RejectReason, Rpc, SeatRequest, Work, adaptive::UpstreamO
 use forebay_proto::{Error, KeyRange, methods::Shape};
 use futures::FutureExt as _;
 use http_body::{Frame, SizeHint};
-use parking_lot::Mutex;
 use tokio::time::Instant;
 use tonic::Code;
 
@@ -88,31 +87,31 @@ pub(crate) struct SeatLayer<S> {
     inner: S,
     admission: Admission,
     upstream: Upstream,
-    /// When the member in this process was last seen without a leader.
-    leaderless_at: Mutex<Option<Instant>>,
     /// True if the last read of one key that took a seat was answered in its first poll.
     responds_immediately: AtomicBool,
 }
 
 impl<S> SeatLayer<S> {
     pub(crate) fn new(inner: S, admission: Admission, upstream: Upstream) -> SeatLayer<S> {
-        SeatLayer {
-            inner,
-            admission,
-            upstream,
-            leaderless_at: Mutex::new(None),
-            responds_immediately: AtomicBool::new(false),
-        }
+        SeatLayer { inner, admission, upstream, responds_immediately: AtomicBool::new(false) }
     }
 
     /// Returns true if the upstream has an outage, or recovers from one.
     fn has_outage(&self) -> bool {
-        let Some(member) = &self.admission.0.local_member else { return self.upstream.was_disrupted_within(RECOVERY) };
-        let mut leaderless_at = self.leaderless_at.lock();
-        if !member.has_leader() {
-            *leaderless_at = Some(Instant::now());
+        match &self.admission.0.local_member {
+            Some(member) => member.was_leaderless_within(RECOVERY) || member.has_halted_within(RECOVERY),
+            None => self.upstream.was_disrupted_within(RECOVERY),
         }
-        leaderless_at.is_some_and(|at| at.elapsed() <= RECOVERY)
+    }
+
+    /// Returns true if a response that took this long may have waited for a lost member or its successor. Such a wait
+    /// says nothing about load. A stall does not count, because load may be its cause.
+    fn has_waited_for_outage(&self, latency: Duration) -> bool {
+        latency >= OUTAGE_MIN
+            && match &self.admission.0.local_member {
+                Some(member) => member.was_leaderless_within(latency),
+                None => self.upstream.has_lost_member_within(latency + ELECTION_TIME),
+            }
     }
 
     /// The response to a request that got no seat.
@@ -237,8 +236,7 @@ impl<S: Handler> Handler for SeatLayer<S> {
         }
         let now = now();
         let duration = now.saturating_duration_since(began);
-        // A wait for a lost member or its successor says nothing about load. A stall may be caused by load.
-        let is_measured = duration < OUTAGE_MIN || !self.upstream.has_lost_member_within(duration + ELECTION_TIME);
+        let is_measured = !self.has_waited_for_outage(duration);
         let feedback = outcome(admitted.rpc, &response).filter(|_| is_measured).map(|outcome| SeatFeedback {
             duration,
             units: admitted.cost.units,
