@@ -158,8 +158,13 @@ where
                     answering.wait(body.frame()).await?
                 }
             };
-            match frame.transpose().map_err(io::Error::other)? {
-                Some(frame) => answering.output.frame(frame, body.size_hint().lower()).await?,
+            match frame {
+                Some(Ok(frame)) => answering.output.frame(frame, body.size_hint().lower()).await?,
+                Some(Err(error)) => {
+                    // The last piece may tell the client why the response ends early.
+                    answering.output.flush().await?;
+                    return Err(io::Error::other(error));
+                }
                 None => answering.output.end()?,
             }
         }

@@ -237,6 +237,11 @@ impl Method {
         self.shape != Shape::Unary || self.rpc.waits_for_clients() || is_long_work()
     }
 
+    /// Returns true if a call has no end of its own: it lasts as long as its client or other clients like.
+    pub fn is_open_ended(&self) -> bool {
+        self.shape == Shape::Duplex || self.work == Work::Stream || self.rpc.waits_for_clients()
+    }
+
     /// Returns true for the stream that keeps leases alive.
     pub fn is_keep_alive(&self) -> bool {
         self.rpc == Rpc::LeaseKeepAlive

@@ -22,7 +22,7 @@ impl Member {
         }
     }
 
-    /// Begins to stop: streams end, and no new ones start.
+    /// Begins to stop: streams other than snapshots end, and no new ones start.
     pub fn drain(&self) {
         self.0.stopping.start();
     }

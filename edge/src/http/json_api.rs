@@ -8,7 +8,10 @@ use std::{
 
 use ::http::{HeaderMap, HeaderName, HeaderValue, Method, Version, header};
 use bytes::Bytes;
-use forebay_proto::json::{Position, Route, Values};
+use forebay_proto::{
+    json::{Position, Route, Values},
+    methods::Rpc,
+};
 use futures::{StreamExt as _, TryStreamExt as _};
 use http_body::{Body as _, Frame};
 use http_body_util::{BodyExt as _, StreamBody};
@@ -128,7 +131,8 @@ impl HttpState {
             Err(status) => return Ok(dialect.stream_error(&status)),
             Ok(message) => {
                 let deadline = deadline.map(|deadline| Box::pin(tokio::time::sleep_until(deadline)));
-                with_lines(JsonLinesBody { route, dialect, replies: Some(replies), deadline, first: Some(message) })
+                let (replies, first) = (Some(replies), Some(message));
+                with_lines(JsonLinesBody { route, dialect, replies, deadline, first, abort: None })
             }
         };
         forward_headers(&headers, response.headers_mut());
@@ -378,6 +382,9 @@ struct JsonLinesBody {
     deadline: Option<Pin<Box<Sleep>>>,
     /// The message of the first line, which was read to choose the response's status.
     first: Option<Bytes>,
+    /// The error that ended a snapshot. After its line, the response is aborted, so that a tool such as curl does not
+    /// take a part of a backup for the whole.
+    abort: Option<Status>,
 }
 
 impl JsonLinesBody {
@@ -397,7 +404,9 @@ impl http_body::Body for JsonLinesBody {
     /// Returns one line at a time. Clients such as etcd3gw take each chunk of HTTP/1.1 for one message.
     fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         let this = self.get_mut();
-        let Some(replies) = &mut this.replies else { return Poll::Ready(None) };
+        let Some(replies) = &mut this.replies else {
+            return Poll::Ready(this.abort.take().map(|status| Err(status.into())));
+        };
         let message = match this.first.take() {
             Some(first) => Ok(first),
             None if this.deadline.as_mut().is_some_and(|deadline| deadline.as_mut().poll(cx).is_ready()) => {
@@ -406,12 +415,17 @@ impl http_body::Body for JsonLinesBody {
             None => ready!(replies.poll_next(cx)),
         };
         let line = match message.and_then(|message| this.line(message)) {
-            Ok(line) => Some(line),
+            Ok(line) => line,
             Err(status) => {
                 this.replies = None;
-                (status.code() != Code::Ok).then(|| this.dialect.error_line(&status).into())
+                if status.code() == Code::Ok {
+                    return Poll::Ready(None);
+                }
+                let line = this.dialect.error_line(&status).into();
+                this.abort = (this.route.grpc_path == Rpc::Snapshot.path()).then_some(status);
+                line
             }
         };
-        Poll::Ready(line.map(|line| Ok(Frame::data(line))))
+        Poll::Ready(Some(Ok(Frame::data(line))))
     }
 }

@@ -214,8 +214,9 @@ async fn answer(
     let mut rest = BytesMut::new();
     // Data that was not sent yet. It is kept because its memory permits also cover the lines.
     let mut pieces = Vec::new();
-    while let Some(frame) = body.frame().await {
-        let Ok(data) = frame?.into_data() else { continue };
+    // A body that fails has named the reason in its last line.
+    while let Some(Ok(frame)) = body.frame().await {
+        let Ok(data) = frame.into_data() else { continue };
         rest.extend_from_slice(&data);
         pieces.push(data);
         while let Some(end) = rest.iter().position(|byte| *byte == b'\n') {

@@ -1,8 +1,8 @@
-//! Shuts down the gateway without breaking open unary calls.
+//! Shuts down the gateway without breaking calls that end by themselves.
 //!
-//! Streams and waits for locks have no end of their own. So this layer ends them and refuses new ones, and their
-//! clients connect elsewhere. Other unary calls still pass: the listener tells clients to leave (GOAWAY), and they have
-//! sent these calls before they knew.
+//! Watches, keep-alives and waits for locks have no end of their own. So this layer ends them and refuses new ones, and
+//! their clients connect elsewhere. Other calls still pass, also snapshots and streamed lists: the listener tells
+//! clients to leave (GOAWAY), and they have sent these calls before they knew.
 
 use std::{
     pin::Pin,
@@ -43,7 +43,7 @@ impl DrainSwitch {
         DrainSwitch { started: watch::Sender::default(), metrics }
     }
 
-    /// Ends all streams, and waits for the open calls for at most `grace`.
+    /// Ends the open-ended calls, and waits for the others for at most `grace`.
     ///
     /// Returns whether all calls ended.
     pub(crate) async fn drain(&self, grace: Duration) -> bool {
@@ -85,15 +85,14 @@ impl<S> DrainLayer<S> {
 
 impl<S: Handler> Handler for DrainLayer<S> {
     async fn handle(&self, call: Box<Call>) -> Result<Box<Response>, CallFailure> {
-        let is_unary = call.method.shape == Shape::Unary;
-        if is_unary && !call.method.rpc.waits_for_clients() {
+        if !call.method.is_open_ended() {
             return self.inner.handle(call).await;
         }
         if *self.draining.started.borrow() {
             return Err(CallFailure::Draining);
         }
         let mut stop = self.draining.started();
-        if is_unary {
+        if call.method.shape == Shape::Unary {
             return tokio::select! {
                 biased;
                 response = self.inner.handle(call) => response,

@@ -88,7 +88,13 @@ fn of_failure(method: &Method, failure: &CallFailure) -> SafeStatus {
         (CallFailure::Unreachable, Effect::Stream) => {
             SafeStatus::later(method, Error::TimeoutDueToConnectionLost, "unreachable")
         }
-        (CallFailure::Broken(_), _) => SafeStatus::later(method, Error::TimeoutDueToConnectionLost, "broken"),
+        // A write keeps etcd's text, by which its client knows that it may have been carried out.
+        (CallFailure::Unread, Effect::Read | Effect::Stream) => {
+            SafeStatus::later(method, Status::unavailable(failure.to_string()), "broken")
+        }
+        (CallFailure::Broken(_) | CallFailure::Unread, _) => {
+            SafeStatus::later(method, Error::TimeoutDueToConnectionLost, "broken")
+        }
         (CallFailure::Draining, Effect::Mutation) => SafeStatus::now(never_sent(), "draining"),
         (CallFailure::Draining | CallFailure::Stopped, _) => SafeStatus::later(method, Error::Stopped, "draining"),
     }

@@ -110,6 +110,9 @@ pub(crate) enum CallFailure {
     /// The upstream's stream broke. The call may have been carried out.
     #[error("the upstream's stream broke")]
     Broken(#[source] BoxError),
+    /// The gateway gave up a response that the client did not read. The call was carried out.
+    #[error("forebay: the response was dropped because the client did not read it")]
+    Unread,
     /// The caller's own deadline passed. The call may have been carried out.
     #[error("the deadline passed")]
     DeadlineExceeded,
@@ -154,6 +157,7 @@ impl CallFailure {
             CallFailure::Refused(status) => CallFailure::Refused(status.clone()),
             CallFailure::Unreachable => CallFailure::Unreachable,
             CallFailure::Broken(error) => CallFailure::Broken(error.to_string().into()),
+            CallFailure::Unread => CallFailure::Unread,
             CallFailure::DeadlineExceeded => CallFailure::DeadlineExceeded,
             CallFailure::Draining => CallFailure::Draining,
             CallFailure::Stopped => CallFailure::Stopped,

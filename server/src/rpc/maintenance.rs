@@ -31,7 +31,7 @@ const SNAPSHOT_PRIORITY: i32 = 10;
 const SNAPSHOT_RATE_MIN: u64 = 256 << 10;
 /// The time by which a client may be late at that rate.
 const SNAPSHOT_GRACE: Duration = Duration::from_secs(30);
-const TOO_SLOW: &str = "the client reads the snapshot too slowly";
+const TOO_SLOW: &str = "the client reads the snapshot too slowly: it must read 256 KiB a second on average";
 
 pub(super) async fn status(member: &Member, request: Request) -> Result<Response, Status> {
     rights::unary::<StatusRequest>(member, request).await?;
@@ -162,7 +162,8 @@ pub(super) async fn snapshot(member: &Member, request: Request) -> Result<Respon
                         biased;
                         () = tokio::time::sleep_until(deadline) => Err(Status::unavailable(TOO_SLOW)),
                         sent = sender.send(frame) => sent.map_err(|_| Status::cancelled("context canceled")),
-                        () = member.draining() => Err(Error::Stopped.into()),
+                        // While the member drains, a snapshot may finish like a unary call.
+                        () = member.0.raft.stopped() => Err(Error::Stopped.into()),
                     }
                 })
             })

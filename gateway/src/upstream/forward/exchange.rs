@@ -278,10 +278,8 @@ impl http_body::Body for UpstreamResponseBody {
             }
             more
         });
-        more.map(|more| more.map_err(|error| CallFailure::Broken(error.into()))).unwrap_or_else(|| {
-            let text = "the response was dropped because the client did not read it";
-            Poll::Ready(Some(Err(CallFailure::Broken(text.into()))))
-        })
+        let Some(more) = more else { return Poll::Ready(Some(Err(CallFailure::Unread))) };
+        more.map_err(|error| CallFailure::Broken(error.into()))
     }
 
     fn is_end_stream(&self) -> bool {
