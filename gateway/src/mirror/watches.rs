@@ -9,7 +9,10 @@ pub(super) mod catch_up_limiter;
 
 use std::{
     mem::replace,
-    sync::{Arc, OnceLock},
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicBool, Ordering},
+    },
     time::Duration,
 };
 
@@ -25,7 +28,10 @@ use forebay_keyspace::{
 use forebay_proto::{Error, KeyRange, etcdserverpb::WatchCreateRequest};
 use forebay_services::watch::{CreateDecision, WatchService, WatchSource};
 use futures::{FutureExt as _, future::BoxFuture, stream::BoxStream};
-use tokio::{sync::watch, time};
+use tokio::{
+    sync::{SetOnce, watch},
+    time::{self, Instant},
+};
 use tonic::Status;
 
 use self::{authorizer::StreamAuthorization, catch_up::catch_up};
@@ -43,18 +49,25 @@ const LAG_MAX: Duration = Duration::from_secs(1);
 const UNCHECKED_BYTES_MAX: usize = 16 << 20;
 /// Pause before the upstream is asked again whether a watcher may be created.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
+/// How long the first watcher of a stream waits for an upstream that does not answer. Then the stream ends, so that the
+/// client can try another gateway. Later watchers wait on, because the end would also interrupt the others.
+const FIRST_WATCHER_WAIT_MAX: Duration = Duration::from_secs(10);
+const CHECK_AGAIN: &str = "etcdserver: watch permissions must be checked again";
 
 /// Serves a watch stream until the mirror, the permissions or a required leader are lost.
 pub(super) fn serve(mirror: &ActiveMirror, serving: Arc<ServingMirror>, request: Request) -> Response {
     let (authorization, mut denied) = mirror.authorizer.admit(CallerIdentity::of(request.headers()));
     let streams_ended = mirror.state.streams_ended(&serving);
     let lost_leader = mirror.state.leader.lost_by(request.headers());
+    let stream = Arc::new(StreamControl::default());
+    let ending = Arc::clone(&stream);
     let ended = async move {
         tokio::select! {
             // The client resumes its watches. Then the upstream serves them, or the next mirror does.
             () = streams_ended => Status::unavailable("etcdserver: the gateway's mirror is unavailable"),
-            _ = denied.changed() => Status::unavailable("etcdserver: watch permissions must be checked again"),
+            _ = denied.changed() => Status::unavailable(CHECK_AGAIN),
             lost = lost_leader => lost,
+            status = ending.ended() => status,
         }
     };
     let watches = WatchService {
@@ -65,7 +78,8 @@ pub(super) fn serve(mirror: &ActiveMirror, serving: Arc<ServingMirror>, request:
     let memory = RequestMemory::of(request.extensions());
     let (state, authorization) = (Arc::clone(&mirror.state), Arc::new(authorization));
     let process_bytes_max = mirror.process_bytes_max;
-    let source = MirroredWatch { state, serving, authorization, memory, process_bytes_max, awaited: OnceLock::new() };
+    let source =
+        MirroredWatch { state, serving, authorization, memory, process_bytes_max, awaited: OnceLock::new(), stream };
     watches.serve(request, Arc::new(source), ended.boxed())
 }
 
@@ -78,6 +92,7 @@ struct MirroredWatch {
     process_bytes_max: u64,
     /// The revision that the stream's private watches should report soon. Few streams have any.
     awaited: OnceLock<watch::Sender<i64>>,
+    stream: Arc<StreamControl>,
 }
 
 impl WatchSource for MirroredWatch {
@@ -97,6 +112,7 @@ impl WatchSource for MirroredWatch {
             range: KeyRange::watched(request),
             start_revision: request.start_revision,
             prev_kv: request.prev_kv,
+            stream: Arc::clone(&self.stream),
         };
         let admitted = async move {
             let admission = create.admit().await;
@@ -121,6 +137,7 @@ impl WatchSource for MirroredWatch {
     }
 
     fn created(&self, id: Option<i64>) {
+        self.stream.has_had_watcher.fetch_or(id.is_some(), Ordering::Relaxed);
         self.authorization.created(id);
     }
 
@@ -157,6 +174,26 @@ impl WatchSource for MirroredWatch {
     }
 }
 
+/// Lets a watcher that is to be created end its whole stream.
+#[derive(Default)]
+struct StreamControl {
+    has_had_watcher: AtomicBool,
+    status: SetOnce<Status>,
+}
+
+impl StreamControl {
+    /// Ends the stream. Never returns, so that the client gets no response for the watcher and creates it again.
+    async fn end(&self, status: Status) -> CreateDecision {
+        // If this fails, the stream is already ending.
+        let _ = self.status.set(status);
+        std::future::pending().await
+    }
+
+    async fn ended(&self) -> Status {
+        self.status.wait().await.clone()
+    }
+}
+
 /// A watcher that is to be created.
 struct PendingWatcher {
     state: Arc<MirrorState>,
@@ -165,6 +202,7 @@ struct PendingWatcher {
     range: KeyRange,
     start_revision: i64,
     prev_kv: bool,
+    stream: Arc<StreamControl>,
 }
 
 impl PendingWatcher {
@@ -180,6 +218,8 @@ impl PendingWatcher {
             range: self.state.may_be_user(identity).then_some(checked_range),
             revision: self.oldest_read(),
         };
+        let (began, mut has_waited) = (Instant::now(), false);
+        let is_first = !self.stream.has_had_watcher.load(Ordering::Relaxed);
         loop {
             let is_following = self.state.is_following();
             let mut authorized = self.state.quorum_reads.authorize(identity, is_following, &read_check).await;
@@ -200,13 +240,25 @@ impl PendingWatcher {
                 // The private upstream watch reports the compaction with its revision. An error has no header, so it
                 // does not show a rollback. Believe it only while the upstream watch is open.
                 FeedError::Compacted if is_following && is_sure => return CreateDecision::Feed,
+                // A member forgets simple tokens when it restarts. The client has not noticed that, because its stream
+                // is still open. On a new stream it logs in again, but a refused watcher would be lost.
+                FeedError::Unauthorised(status)
+                    if status.message() == Error::InvalidAuthToken.message()
+                        && identity.auth_revision().is_none()
+                        && (has_waited || !is_first) =>
+                {
+                    return self.stream.end(Status::unavailable(CHECK_AGAIN)).await;
+                }
                 FeedError::Unauthorised(status) => return CreateDecision::Refuse(cancel_reason(&status)),
                 // etcd 3.5.1 refuses every txn while it has no space, also one that only reads.
                 _ if status.message() == Error::NoSpace.message() => return CreateDecision::Feed,
-                // The client waits, as with an unreachable member, or connects elsewhere.
+                _ if is_first && began.elapsed() >= FIRST_WATCHER_WAIT_MAX => {
+                    return self.stream.end(Error::TimeoutDueToConnectionLost.into()).await;
+                }
                 _ => {
                     tracing::debug!(%status, "cannot authorize a watcher yet; retrying");
                     time::sleep(RETRY_PAUSE).await;
+                    has_waited = true;
                 }
             }
         }

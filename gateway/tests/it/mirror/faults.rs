@@ -232,6 +232,24 @@ async fn b38_streams_that_require_a_leader_can_be_resumed_after_the_upstream_was
 }
 
 #[tokio::test(start_paused = true)]
+async fn without_an_upstream_a_new_stream_ends_and_one_with_watchers_waits() {
+    let setup = Setup::new().await;
+    let (mut old, mut new) = (setup.watch_all().await, setup.watch(None).await);
+    setup.etcd.set_down(true);
+    let began = Instant::now();
+    old.send_create(all_from(0)).await;
+    new.send_create(all_from(0)).await;
+    let lost = (14, "etcdserver: request timed out, possibly due to connection lost".to_owned());
+    assert_eq!(new.try_next().await.unwrap_err(), lost);
+    assert!((10..15).contains(&began.elapsed().as_secs()), "{:?}", began.elapsed());
+    let recover = async {
+        sleep(Duration::from_secs(15)).await;
+        setup.etcd.set_down(false);
+    };
+    assert!(tokio::join!(old.next(), recover).0.created);
+}
+
+#[tokio::test(start_paused = true)]
 async fn b38_a_lost_leader_ends_the_streams_that_require_one() {
     let setup = Setup::new().await;
     let (writer, request) = requiring_a_leader("/etcdserverpb.Watch/Watch");

@@ -111,6 +111,27 @@ async fn b33_without_rechecks_a_revocation_applies_only_to_new_reads_and_watcher
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_watcher_with_a_forgotten_token_ends_an_old_stream_and_is_refused_on_a_new_one() {
+    let setup = with_auth_and(MirrorConfig { rechecks_watches: false, ..MirrorConfig::default() }).await;
+    let watch = || pb::WatchCreateRequest { key: "a".into(), ..Default::default() };
+    let (mut old, mut waiting) = (setup.watch(Some("alice")).await, setup.watch(Some("alice")).await);
+    assert!(!old.create(watch()).await.canceled);
+    setup.etcd.set_down(true);
+    waiting.send_create(watch()).await;
+    let restart = async {
+        sleep(Duration::from_secs(3)).await;
+        setup.etcd.enable_auth(&[("gateway", &[KeyRange::all()])]);
+        setup.etcd.set_down(false);
+    };
+    let check_again = (14, "etcdserver: watch permissions must be checked again".to_owned());
+    assert_eq!(tokio::join!(waiting.try_next(), restart).0.unwrap_err(), check_again);
+    old.send_create(watch()).await;
+    assert_eq!(old.try_next().await.unwrap_err(), check_again);
+    let refused = setup.watch(Some("alice")).await.create(watch()).await;
+    assert!(refused.canceled && refused.cancel_reason.contains("invalid auth token"), "{refused:?}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn b33_the_checks_of_many_watched_keys_do_not_wait_for_each_other() {
     let setup = with_auth().await;
     setup.etcd.enable_auth(&[("gateway", &[KeyRange::all()]), ("alice", &[KeyRange::all()])]);
