@@ -26,6 +26,7 @@ mod logins;
 mod memory;
 pub(crate) mod metrics;
 mod namespace;
+mod outage;
 mod policy_file;
 pub(crate) mod quotas;
 mod receive;

@@ -63,7 +63,7 @@ pub(crate) fn build(
         .layer(layer_fn(|inner| AdmitLayer::new(inner, admission.clone(), upstream.clone(), config.max_message_bytes)))
         // Keeps each prefix within its quota.
         .layer(layer_fn(|inner| {
-            only_if(may_exceed_quota, QuotaLayer::new(inner, admission.clone(), mirror_view.clone()))
+            only_if(may_exceed_quota, QuotaLayer::new(inner, admission.clone(), upstream.clone(), mirror_view.clone()))
         }))
         // Keeps clients that follow the member list behind the gateways.
         .layer(layer_fn(|inner| only_if(is(Rpc::MemberList), MemberListLayer::new(inner, client_urls.clone()))))

@@ -320,8 +320,8 @@ impl Accounts {
         }
     }
 
-    /// Settles a request that was given up while it waited for a rate, and takes back its reservation of `requests`.
-    /// Otherwise clients that give up and try again would make the wait longer and longer.
+    /// Settles a request that was not served, and takes back its reservation of `requests`. Otherwise clients that try
+    /// again would make their wait longer and longer.
     pub fn withdraw(&mut self, now: Instant, policy: &Policy, receipt: Receipt) {
         for key in receipt.accounts.into_iter().chain(receipt.shadow).flatten() {
             let Some(rule) = policy.rules.iter().find(|rule| rule.key == key.0) else { continue };

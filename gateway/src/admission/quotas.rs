@@ -38,7 +38,8 @@ pub(crate) use self::{budget::BudgetUsage, stored_objects::StoredObject};
 pub(super) use self::{budget::ObjectBudgets, byte_counts::ByteCounts};
 use super::{
     Admission,
-    refusal::{Refusal, RefusalKind},
+    outage::{self, OutageDetector},
+    refusal::{Refusal, RefusalKind, RefusalReport},
 };
 use crate::{
     mirror::MirrorView,
@@ -46,10 +47,13 @@ use crate::{
         admitted::AdmittedRequest,
         call::{Call, CallFailure, Handler, SkippableLayer},
     },
+    upstream::Upstream,
 };
 
 /// How long a quota in Shadow mode may delay a write.
 const SHADOW_MAX: Duration = Duration::from_millis(100);
+/// The reason in the refusal of a write that there was no time to decide about.
+const UNDECIDED: &str = "quota-busy";
 /// Limits warnings about quotas that the gateway cannot count.
 static WARNINGS: LazyLock<DefaultDirectRateLimiter> =
     LazyLock::new(|| RateLimiter::direct(governor::Quota::per_minute(NonZeroU32::MIN)));
@@ -59,19 +63,26 @@ pub(crate) struct QuotaLayer<S> {
     inner: Arc<S>,
     admission: Admission,
     mirror_view: Option<MirrorView>,
+    outages: OutageDetector,
     /// Tasks that end with the layer.
     _tasks: JoinSet<()>,
 }
 
 impl<S> QuotaLayer<S> {
     /// Creates the layer. It must be called in a tokio runtime.
-    pub(crate) fn new(inner: S, admission: Admission, mirror_view: Option<MirrorView>) -> QuotaLayer<S> {
+    pub(crate) fn new(
+        inner: S,
+        admission: Admission,
+        upstream: Upstream,
+        mirror_view: Option<MirrorView>,
+    ) -> QuotaLayer<S> {
         let mut _tasks = JoinSet::new();
         if let Some(mirror_view) = mirror_view.clone() {
             admission.0.byte_counts.watch(mirror_view);
         }
         _tasks.spawn(admission.clone().keep_counting());
-        QuotaLayer { inner: Arc::new(inner), admission, mirror_view, _tasks }
+        let outages = OutageDetector::new(&admission, upstream);
+        QuotaLayer { inner: Arc::new(inner), admission, mirror_view, outages, _tasks }
     }
 
     fn caller(&self, admitted: &Arc<AdmittedRequest>, call: &Call) -> QuotaCaller<'_, S> {
@@ -113,6 +124,20 @@ impl<S: Handler> SkippableLayer for QuotaLayer<S> {
 
 impl<S: Handler> Handler for QuotaLayer<S> {
     async fn handle(&self, call: Box<Call>) -> Result<Box<Response>, CallFailure> {
+        let deadline = call.deadline;
+        let response = self.send_within_quotas(call).await?;
+        let is_undecided =
+            RefusalReport::from_headers(response.headers()).is_some_and(|report| *report.reason == *UNDECIDED);
+        if is_undecided && self.outages.has_outage() {
+            return Err(outage::failure(deadline).boxed().await);
+        }
+        Ok(response)
+    }
+}
+
+impl<S: Handler> QuotaLayer<S> {
+    /// Forwards a write if its quotas allow it.
+    async fn send_within_quotas(&self, call: Box<Call>) -> Result<Box<Response>, CallFailure> {
         let Some(admitted) = call.admitted.clone() else { return self.inner.handle(call).await };
         let (oversized, demands) = (self.oversized_puts(&admitted), self.demands(&admitted));
         if !oversized.is_empty()
@@ -142,5 +167,5 @@ impl<S: Handler> Handler for QuotaLayer<S> {
 fn undecided(quota: &Quota, why: &str) -> Refusal {
     let text = format!("forebay: quota {} could not be decided: {why}; try again", quota.name);
     let kind = RefusalKind::Undecided { text, after: Duration::from_millis(500) };
-    Refusal { rule: quota.name.as_str().into(), reason: "quota-busy", kind }
+    Refusal { rule: quota.name.as_str().into(), reason: UNDECIDED, kind }
 }

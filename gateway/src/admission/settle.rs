@@ -11,6 +11,7 @@ use std::{
 use bytes::Bytes;
 use forebay_edge::{Body, BoxError, Response, grpc};
 use forebay_policies::{ActualCost, Cost, Receipt, Request, Rpc, ScannedObjects, Work};
+use forebay_proto::Error;
 use http::HeaderMap;
 use http_body::{Frame, SizeHint};
 use tokio::{sync::OwnedSemaphorePermit, time::Instant};
@@ -26,7 +27,10 @@ use crate::{
     clock::now,
     reporting::{CallEnd, traffic_recorder::StreamId},
     request::{admitted::AdmittedRequest, call::CallFailure},
-    response::counter::{self, ResponseCounter},
+    response::{
+        counter::{self, ResponseCounter},
+        status_text,
+    },
 };
 
 /// The assumed speed at which the upstream reads: 500 MB/s.
@@ -50,6 +54,8 @@ pub(super) struct AdmittedCall<S: Deref<Target = AdmissionState> = Arc<Admission
     counter: ResponseCounter,
     /// True if the call was forwarded to the upstream.
     forwarded: bool,
+    /// True if the call failed for lack of a member or a leader. Clients retry that at once, so it costs them no rate.
+    is_unserved: bool,
     /// The refusal, if a lower layer of the gateway refused the call.
     report: Option<RefusalReport>,
     /// The status of the call. It is `Cancelled` until there is a status, because the client may go away before that.
@@ -85,6 +91,7 @@ impl<'s> AdmittedCall<&'s AdmissionState> {
             stream,
             counter,
             forwarded: false,
+            is_unserved: false,
             report: None,
             code: Code::Cancelled,
         }
@@ -103,6 +110,7 @@ impl<'s> AdmittedCall<&'s AdmissionState> {
             stream: self.stream.take(),
             counter: mem::replace(&mut self.counter, ResponseCounter::new(counter::NOTHING)),
             forwarded: self.forwarded,
+            is_unserved: self.is_unserved,
             report: self.report.take(),
             code: self.code,
         })
@@ -136,6 +144,8 @@ impl<'s> AdmittedCall<&'s AdmissionState> {
             return response;
         }
         if let Some(code) = grpc::code(response.headers()) {
+            self.is_unserved =
+                code == Code::Unavailable && status_text(response.headers()) == Error::NoLeader.message();
             self.record_status(code);
             return response;
         }
@@ -176,9 +186,12 @@ impl<S: Deref<Target = AdmissionState>> AdmittedCall<S> {
     /// etcd 3.7 breaks the stream at the deadline.
     pub(super) fn record_failure(&mut self, failure: &CallFailure) {
         match failure {
-            CallFailure::Unreachable => self.code = Code::Unavailable,
+            CallFailure::Unreachable => (self.code, self.is_unserved) = (Code::Unavailable, true),
             CallFailure::DeadlineExceeded => self.code = Code::DeadlineExceeded,
-            CallFailure::Refused(status) => self.code = status.code(),
+            CallFailure::Refused(status) => {
+                self.code = status.code();
+                self.is_unserved = status.message() == Error::NoLeader.message();
+            }
             _ => {}
         }
     }
@@ -234,14 +247,18 @@ impl<S: Deref<Target = AdmissionState>> Drop for AdmittedCall<S> {
         let actual = ActualCost { objects: counted.objects, bytes: counted.bytes };
         let request = Request { scanned: self.scanned(actual, counted.total), ..admitted.request() };
         let now = now();
-        let mut load = if self.forwarded { Cost::settle(&request, actual).load } else { 0 };
+        let mut load = if self.forwarded && !self.is_unserved { Cost::settle(&request, actual).load } else { 0 };
         if let Some(estimate) = self.abandoned_load(now).filter(|estimate| *estimate > load) {
             load = estimate;
             receipt.abandon();
         }
         if !receipt.is_free() {
             // The account has the rates of the active policy, which may be newer than the call.
-            shared.accounts.lock().settle(now, &shared.active_policy.load().policy, receipt, load);
+            let policy = &shared.active_policy.load().policy;
+            match self.is_unserved {
+                true => shared.accounts.lock().withdraw(now, policy, receipt),
+                false => shared.accounts.lock().settle(now, policy, receipt, load),
+            }
             shared.settlement_waiters.wake();
         }
         shared.metrics.load.inc_by(load);

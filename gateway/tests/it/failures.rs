@@ -9,18 +9,18 @@ use std::{
     time::Duration,
 };
 
-use forebay_gateway::{Config, LocalMember};
-use forebay_proto::{KeyRange, methods::RANGE};
+use forebay_gateway::Config;
+use forebay_proto::methods::RANGE;
 use futures::future::join_all;
 use h2::Reason;
-use http::HeaderMap;
-use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::{
+    admission::policy,
     client::{PUT, call, echoed_watch, request, within},
     fake::{FakeAction, FakeMember, GoAwayConnector, Setup},
     gateways::remote_gateway,
+    local_member::MemberWithOutages,
 };
 
 const UNAVAILABLE: i32 = 14;
@@ -425,31 +425,6 @@ async fn calls_that_get_no_seat_because_of_an_outage_may_be_retried() {
     assert_eq!(statuses_of_burst().await, [done, never_left].into(), "while it has no leader");
 }
 
-/// A member in the gateway's process, whose outages a test sets.
-#[derive(Debug, Default)]
-struct MemberWithOutages {
-    leaderless_at: Mutex<Option<Instant>>,
-    halted_at: Mutex<Option<Instant>>,
-}
-
-impl LocalMember for MemberWithOutages {
-    fn user_of_token(&self, _: &HeaderMap) -> Option<String> {
-        None
-    }
-
-    fn count_keys(&self, _: &[KeyRange]) -> Option<u64> {
-        None
-    }
-
-    fn was_leaderless_within(&self, period: Duration) -> bool {
-        self.leaderless_at.lock().is_some_and(|at| at.elapsed() <= period)
-    }
-
-    fn has_halted_within(&self, period: Duration) -> bool {
-        self.halted_at.lock().is_some_and(|at| at.elapsed() <= period)
-    }
-}
-
 #[tokio::test(start_paused = true)]
 async fn calls_that_get_no_seat_after_an_outage_of_a_local_member_may_be_retried() {
     let member = Arc::new(MemberWithOutages::default());
@@ -468,4 +443,32 @@ async fn calls_that_get_no_seat_after_an_outage_of_a_local_member_may_be_retried
         assert_eq!(codes_of_burst().await, [0, UNAVAILABLE].into());
         sleep(Duration::from_secs(15)).await;
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn calls_that_fail_for_lack_of_a_leader_or_a_member_use_up_no_rate() {
+    let mut config = Config::default();
+    config.admission.policy = policy(
+        "
+  flowRules:
+    - {name: two, matchingPrecedence: 1, priorityLevel: catch-all, mode: Enforce, onLimit: Reject, match: {},
+       limits: {requests: 2/h, burst: 2}}
+",
+    );
+    let setup = Setup::with(1, config).await;
+    let api = setup.gateway.api();
+    let code_of_put = async || call(&api, request(PUT, "p")).await.status().0;
+    for _ in 0..5 {
+        setup.fakes[0].then(FakeAction::Status(UNAVAILABLE, "etcdserver: no leader"));
+        assert_eq!(code_of_put().await, UNAVAILABLE);
+    }
+    setup.fakes[0].set_up(false);
+    sleep(Duration::from_millis(100)).await;
+    for _ in 0..5 {
+        assert_eq!(code_of_put().await, UNAVAILABLE);
+    }
+    setup.fakes[0].set_up(true);
+    setup.all_connected().await;
+    setup.fakes[0].then(FakeAction::Status(UNAVAILABLE, TIMED_OUT));
+    assert_eq!([code_of_put().await, code_of_put().await, code_of_put().await], [UNAVAILABLE, 0, 8]);
 }

@@ -13,6 +13,7 @@ mod gateways;
 mod keep_alive;
 mod lifecycle;
 mod load_balancers;
+mod local_member;
 mod logins;
 mod mirror;
 mod real;

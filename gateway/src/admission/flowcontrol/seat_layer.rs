@@ -8,9 +8,6 @@
 //!
 //! While most seats are free, a small request is only counted. Some small requests still take the full path, so that
 //! the gateway keeps measuring how the upstream copes with its load.
-//!
-//! During an outage, calls keep their seats while they wait for a member or a leader. Right after it, all clients retry
-//! and log in at once. A call that gets no seat then fails as unreachable, because clients retry that.
 
 use std::{
     cell::Cell,
@@ -39,6 +36,7 @@ use crate::{
         Admission,
         active_policy::{LONG_SCANS, LONG_WRITES},
         memory::{MemoryReservation, RESPONSE_WINDOW, SMALL},
+        outage::{self, OutageDetector},
         refusal::{Refusal, RefusalKind},
     },
     clock::now,
@@ -59,15 +57,6 @@ const LONG_SCAN: u64 = 4 << 20;
 /// client that repeats a short sequence of reads and writes has each of them measured.
 const SAMPLED: u32 = 17;
 
-/// How long after an outage a lack of seats is attributed to it.
-const RECOVERY: Duration = Duration::from_secs(15);
-/// The latency from which a response may have waited for the end of an outage.
-const OUTAGE_MIN: Duration = Duration::from_millis(250);
-/// How long members may still send writes to a leader that is gone.
-const ELECTION_TIME: Duration = Duration::from_secs(2);
-/// The pause before a call without a seat fails during an outage, so that its client does not use up its retries.
-const OUTAGE_PAUSE: Duration = Duration::from_millis(500);
-
 /// The name of the trace span that covers the wait for a seat.
 const WAIT_SPAN: &str = "wait for a seat";
 
@@ -86,32 +75,15 @@ struct SeatedRequest {
 pub(crate) struct SeatLayer<S> {
     inner: S,
     admission: Admission,
-    upstream: Upstream,
+    outages: OutageDetector,
     /// True if the last read of one key that took a seat was answered in its first poll.
     responds_immediately: AtomicBool,
 }
 
 impl<S> SeatLayer<S> {
     pub(crate) fn new(inner: S, admission: Admission, upstream: Upstream) -> SeatLayer<S> {
-        SeatLayer { inner, admission, upstream, responds_immediately: AtomicBool::new(false) }
-    }
-
-    /// Returns true if the upstream has an outage, or recovers from one.
-    fn has_outage(&self) -> bool {
-        match &self.admission.0.local_member {
-            Some(member) => member.was_leaderless_within(RECOVERY) || member.has_halted_within(RECOVERY),
-            None => self.upstream.was_disrupted_within(RECOVERY),
-        }
-    }
-
-    /// Returns true if a response that took this long may have waited for a lost member or its successor. Such a wait
-    /// says nothing about load. A stall does not count, because load may be its cause.
-    fn has_waited_for_outage(&self, latency: Duration) -> bool {
-        latency >= OUTAGE_MIN
-            && match &self.admission.0.local_member {
-                Some(member) => member.was_leaderless_within(latency),
-                None => self.upstream.has_lost_member_within(latency + ELECTION_TIME),
-            }
+        let outages = OutageDetector::new(&admission, upstream);
+        SeatLayer { inner, admission, outages, responds_immediately: AtomicBool::new(false) }
     }
 
     /// The response to a request that got no seat.
@@ -217,11 +189,7 @@ impl<S: Handler> Handler for SeatLayer<S> {
         let SeatedRequest { seat, additional_seats, reserved, began } =
             match self.acquire(&admitted, scanned, deadline).boxed().await {
                 Ok(seated) => seated,
-                Err(_) if self.has_outage() => {
-                    let now = Instant::now();
-                    tokio::time::sleep(OUTAGE_PAUSE.min(crate::admission::wait_limit(now, deadline))).boxed().await;
-                    return Err(CallFailure::Unreachable);
-                }
+                Err(_) if self.outages.has_outage() => return Err(outage::failure(deadline).boxed().await),
                 Err(refused) => return Ok(refused),
             };
         admitted.sent_at.get_or_init(|| began);
@@ -236,7 +204,7 @@ impl<S: Handler> Handler for SeatLayer<S> {
         }
         let now = now();
         let duration = now.saturating_duration_since(began);
-        let is_measured = !self.has_waited_for_outage(duration);
+        let is_measured = !self.outages.explains(duration);
         let feedback = outcome(admitted.rpc, &response).filter(|_| is_measured).map(|outcome| SeatFeedback {
             duration,
             units: admitted.cost.units,

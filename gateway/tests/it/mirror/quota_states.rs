@@ -6,6 +6,7 @@ use forebay_proto::KeyRange;
 use tokio::time::Instant;
 
 use super::{quotas::with_quota, *};
+use crate::local_member::MemberWithOutages;
 
 /// State of the mirror when a write arrives.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -118,6 +119,19 @@ async fn an_upstream_that_does_not_count_in_time_leaves_the_quota_undecided_and_
     assert!(began.elapsed() < Duration::from_secs(3), "{:?}", began.elapsed());
     setup.etcd.hold(false);
     assert_eq!((setup.get("/q/a").await.count, setup.etcd.calls("Put")), (0, 0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_write_whose_quota_is_undecided_because_of_an_outage_may_be_retried() {
+    let member = MemberWithOutages { leaderless_at: Some(Instant::now()).into(), ..Default::default() };
+    let mut config = with_quota("objects: 1", "Enforce", None);
+    config.admission.local_member = Some(std::sync::Arc::new(member));
+    let setup = Setup::start(FakeEtcd::new(), config);
+    setup.etcd.hold(true);
+    assert_eq!(setup.put_object("/q/a", 10).await, (14, "there is no connection available".into()));
+    setup.etcd.hold(false);
+    assert_eq!(setup.put_object("/q/b", 10).await.0, 0);
+    assert_eq!(setup.put_object("/q/c", 10).await.0, 8, "a full quota is no outage");
 }
 
 fn put_op(key: String, bytes: usize) -> pb::RequestOp {
