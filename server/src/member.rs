@@ -166,9 +166,14 @@ impl Member {
         self.raft_status().leader != 0 && !self.0.stall.is_left_behind()
     }
 
+    /// The term of the leader that this member follows, if there is one.
+    pub(crate) fn term_of_leader(&self) -> Option<u64> {
+        self.has_leader().then(|| self.raft_status().term)
+    }
+
     /// Returns true if this member had no leader within this period. The first election of a new member does not count.
     pub fn was_leaderless_within(&self, period: Duration) -> bool {
-        self.0.outages.lock().was_leaderless_within(Instant::now(), period)
+        self.0.outages.lock().was_leaderless_within(Instant::now(), self.term_of_leader(), period)
     }
 
     /// Returns true if the raft thread or the whole process stood still for an election timeout within this period.

@@ -13,7 +13,7 @@ use crate::{request::call::CallFailure, upstream::Upstream};
 
 /// How long after an outage a refusal is attributed to it.
 const RECOVERY: Duration = Duration::from_secs(15);
-/// The latency from which a response may have waited for the end of an outage.
+/// The latency from which a remote upstream's response may have waited for the end of an outage.
 const OUTAGE_MIN: Duration = Duration::from_millis(250);
 /// How long members may still send writes to a leader that is gone.
 const ELECTION_TIME: Duration = Duration::from_secs(2);
@@ -42,11 +42,10 @@ impl OutageDetector {
     /// Returns true if a response that took this long may have waited for a lost member or its successor. Such a wait
     /// says nothing about load. A stall does not count, because load may be its cause.
     pub(super) fn explains(&self, latency: Duration) -> bool {
-        latency >= OUTAGE_MIN
-            && match self {
-                Self::Local(member) => member.was_leaderless_within(latency),
-                Self::Remote(upstream) => upstream.has_lost_member_within(latency + ELECTION_TIME),
-            }
+        match self {
+            Self::Local(member) => member.was_leaderless_within(latency),
+            Self::Remote(upstream) => latency >= OUTAGE_MIN && upstream.has_lost_member_within(latency + ELECTION_TIME),
+        }
     }
 }
 

@@ -28,8 +28,7 @@ impl Outages {
     /// Records the term of the current leader, if there is one, and the time since the raft thread's last step. Must be
     /// called at short intervals, because a gap means that the process was paused.
     pub(crate) fn observe(&mut self, now: Instant, term: Option<u64>, raft_pause: Duration) {
-        // An election may begin and end between two calls, so a new term counts too.
-        if !self.is_new && (term.is_none() || term != self.term) {
+        if self.has_lost_leader(term) {
             self.leaderless_at = Some(now);
         }
         if !self.is_new && (raft_pause >= self.halt_min || self.has_gap(now)) {
@@ -39,15 +38,21 @@ impl Outages {
         (self.term, self.observed_at) = (term, now);
     }
 
-    /// Returns true if the member had no leader within this period.
-    pub(crate) fn was_leaderless_within(&self, now: Instant, period: Duration) -> bool {
-        self.leaderless_at.is_some_and(|at| now <= at + period)
+    /// Returns true if the member had no leader within this period. `term` is that of the current leader, because
+    /// calls that waited for an election end before the next `observe`.
+    pub(crate) fn was_leaderless_within(&self, now: Instant, term: Option<u64>, period: Duration) -> bool {
+        self.has_lost_leader(term) || self.leaderless_at.is_some_and(|at| now <= at + period)
     }
 
     /// Returns true if the raft thread or the whole process stood still within this period.
     pub(crate) fn has_halted_within(&self, now: Instant, period: Duration) -> bool {
         // After a pause of the process, this may be called before `observe`.
         self.has_gap(now) || self.halted_at.is_some_and(|at| now <= at + period)
+    }
+
+    /// An election may begin and end between two observations, so a new term counts too.
+    fn has_lost_leader(&self, term: Option<u64>) -> bool {
+        !self.is_new && (term.is_none() || term != self.term)
     }
 
     fn has_gap(&self, now: Instant) -> bool {
@@ -67,7 +72,7 @@ mod tests {
             outages.observe(outages.observed_at + SECOND / 10, term, Duration::ZERO);
         }
         let now = outages.observed_at;
-        (outages.was_leaderless_within(now, 5 * SECOND), outages.has_halted_within(now, 5 * SECOND))
+        (outages.was_leaderless_within(now, term, 5 * SECOND), outages.has_halted_within(now, 5 * SECOND))
     }
 
     #[test]
@@ -78,6 +83,7 @@ mod tests {
         assert_eq!(pass(&mut outages, 9, None), (true, false));
         assert_eq!(pass(&mut outages, 4, Some(3)), (true, false));
         assert_eq!(pass(&mut outages, 2, Some(3)), (false, false));
+        assert_eq!(pass(&mut outages, 0, Some(4)), (true, false), "an election since the last observation");
         assert_eq!(pass(&mut outages, 1, Some(4)), (true, false), "an election between two observations");
         assert_eq!(pass(&mut Outages::new(Instant::now(), SECOND, true), 1, Some(2)), (true, false), "a restart");
     }

@@ -89,8 +89,7 @@ pub(crate) async fn watch_raft_thread(member: Member) {
             member.metrics().stalled_seconds.set(stalled_for.as_secs().cast_signed());
             let is_defragmenting = member.metrics().backend.defragmenting.get() > 0;
             member.0.stall.is_left_behind.store(detector.is_left_behind(is_defragmenting), Ordering::Relaxed);
-            let term = member.has_leader().then(|| member.raft_status().term);
-            member.0.outages.lock().observe(Instant::now(), term, detector.since_progress);
+            member.0.outages.lock().observe(Instant::now(), member.term_of_leader(), detector.since_progress);
             match (before, detector.stall()) {
                 (None, Some(pause)) => tracing::warn!(?pause, is_defragmenting, "{STALLED}"),
                 (Some(pause), None) => tracing::info!(?pause, "this member works again"),
