@@ -53,6 +53,8 @@ pub(super) struct MirrorState {
     pub(super) progress_wanted: Notify,
     /// See [`MirrorState::is_following`].
     following: AtomicBool,
+    /// When `following` last changed.
+    following_changed_at: Mutex<Instant>,
     /// False from an outage of the upstream until its history was compared with the mirror.
     pub(super) is_verified: watch::Sender<bool>,
     /// The revision of the upstream's users and roles, while it is known. Only JWTs show it.
@@ -111,6 +113,7 @@ impl MirrorState {
                 availability: watch::Sender::new(Availability::Filling),
                 stream_generation: watch::Sender::new(0),
                 progress_wanted: Notify::new(),
+                following_changed_at: Mutex::new(Instant::now()),
                 following: AtomicBool::new(false),
                 is_verified: watch::Sender::new(true),
                 auth_revision: watch::Sender::new(None),
@@ -226,10 +229,18 @@ impl MirrorState {
 
     /// See [`MirrorState::is_following`].
     pub(super) fn set_following(&self, following: bool) {
-        self.following.store(following, Ordering::SeqCst);
+        if self.following.swap(following, Ordering::SeqCst) != following {
+            *self.following_changed_at.lock() = Instant::now();
+        }
         if !following {
             self.set_auth_revision(None);
         }
+    }
+
+    /// Returns true if a member was lost or has come back after this time. Behind a load balancer, only the upstream
+    /// watch shows that.
+    pub(super) fn has_lost_member_since(&self, time: Instant) -> bool {
+        *self.following_changed_at.lock() > time || self.caller.upstream().has_lost_member_within(time.elapsed())
     }
 
     pub(super) fn set_auth_revision(&self, revision: Option<u64>) {

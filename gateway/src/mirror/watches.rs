@@ -59,7 +59,7 @@ pub(super) fn serve(mirror: &ActiveMirror, serving: Arc<ServingMirror>, request:
     let (authorization, mut denied) = mirror.authorizer.admit(CallerIdentity::of(request.headers()));
     let streams_ended = mirror.state.streams_ended(&serving);
     let lost_leader = mirror.state.leader.lost_by(request.headers());
-    let stream = Arc::new(StreamControl::default());
+    let stream = Arc::new(StreamControl::new());
     let ending = Arc::clone(&stream);
     let ended = async move {
         tokio::select! {
@@ -175,13 +175,17 @@ impl WatchSource for MirroredWatch {
 }
 
 /// Lets a watcher that is to be created end its whole stream.
-#[derive(Default)]
 struct StreamControl {
+    opened_at: Instant,
     has_had_watcher: AtomicBool,
     status: SetOnce<Status>,
 }
 
 impl StreamControl {
+    fn new() -> StreamControl {
+        StreamControl { opened_at: Instant::now(), has_had_watcher: AtomicBool::new(false), status: SetOnce::new() }
+    }
+
     /// Ends the stream. Never returns, so that the client gets no response for the watcher and creates it again.
     async fn end(&self, status: Status) -> CreateDecision {
         // If this fails, the stream is already ending.
@@ -218,7 +222,7 @@ impl PendingWatcher {
             range: self.state.may_be_user(identity).then_some(checked_range),
             revision: self.oldest_read(),
         };
-        let (began, mut has_waited) = (Instant::now(), false);
+        let began = Instant::now();
         let is_first = !self.stream.has_had_watcher.load(Ordering::Relaxed);
         loop {
             let is_following = self.state.is_following();
@@ -245,7 +249,7 @@ impl PendingWatcher {
                 FeedError::Unauthorised(status)
                     if status.message() == Error::InvalidAuthToken.message()
                         && identity.auth_revision().is_none()
-                        && (has_waited || !is_first) =>
+                        && self.state.has_lost_member_since(self.stream.opened_at) =>
                 {
                     return self.stream.end(Status::unavailable(CHECK_AGAIN)).await;
                 }
@@ -258,7 +262,6 @@ impl PendingWatcher {
                 _ => {
                     tracing::debug!(%status, "cannot authorize a watcher yet; retrying");
                     time::sleep(RETRY_PAUSE).await;
-                    has_waited = true;
                 }
             }
         }

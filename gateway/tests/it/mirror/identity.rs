@@ -111,16 +111,18 @@ async fn b33_without_rechecks_a_revocation_applies_only_to_new_reads_and_watcher
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_watcher_with_a_forgotten_token_ends_an_old_stream_and_is_refused_on_a_new_one() {
+async fn a_watcher_with_a_forgotten_token_ends_its_stream_only_after_an_outage() {
     let setup = with_auth_and(MirrorConfig { rechecks_watches: false, ..MirrorConfig::default() }).await;
     let watch = || pb::WatchCreateRequest { key: "a".into(), ..Default::default() };
     let (mut old, mut waiting) = (setup.watch(Some("alice")).await, setup.watch(Some("alice")).await);
     assert!(!old.create(watch()).await.canceled);
+    setup.etcd.enable_auth(&[("gateway", &[KeyRange::all()])]);
+    sleep(Duration::from_secs(1)).await;
+    assert!(old.create(watch()).await.canceled, "an expired token ends no stream");
     setup.etcd.set_down(true);
     waiting.send_create(watch()).await;
     let restart = async {
         sleep(Duration::from_secs(3)).await;
-        setup.etcd.enable_auth(&[("gateway", &[KeyRange::all()])]);
         setup.etcd.set_down(false);
     };
     let check_again = (14, "etcdserver: watch permissions must be checked again".to_owned());
