@@ -106,6 +106,9 @@ pub(crate) async fn quota(
     Ok(())
 }
 
+/// The error of a write that a gateway has not forwarded because of an outage.
+const NEVER_SENT: &str = "there is no connection available";
+
 async fn fill(channels: Vec<Connection>, writer: usize, size: usize) -> anyhow::Result<u64> {
     let mut acknowledged = 0;
     for n in 0.. {
@@ -115,8 +118,8 @@ async fn fill(channels: Vec<Connection>, writer: usize, size: usize) -> anyhow::
         match client.put(put).await {
             Ok(_) => acknowledged += 1,
             Err(status) if status.code() == Code::ResourceExhausted && status.message().contains("quota") => break,
-            // The gateway was busy, so the client tries again.
-            Err(status) if status.code() == Code::ResourceExhausted => {
+            // The gateway was busy or its upstream stalled. The write was not sent, so the client tries again.
+            Err(status) if status.code() == Code::ResourceExhausted || status.message() == NEVER_SENT => {
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
             Err(status) => return Err(status.into()),
