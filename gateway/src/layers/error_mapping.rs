@@ -285,6 +285,7 @@ mod tests {
             [
                 CallFailure::Unreachable,
                 CallFailure::Broken("reset".into()),
+                CallFailure::Unread,
                 CallFailure::DeadlineExceeded,
                 CallFailure::Draining,
                 CallFailure::Stopped,
@@ -319,6 +320,13 @@ mod tests {
                 assert_eq!(mapped.is_some(), hurts, "{path} {error}");
             }
         }
+    }
+
+    #[test]
+    fn a_client_that_did_not_read_is_told_so() {
+        let status = of_failure(method(RANGE), &CallFailure::Unread).status;
+        assert_eq!(status.code(), Code::Unavailable);
+        assert!(status.message().ends_with("the client did not read it"), "{status}");
     }
 
     #[test]
