@@ -2,8 +2,8 @@
 //! printed. The tests check only limits that also hold on a busy machine. `ATTACK_SECONDS=10` makes each attack longer.
 
 use std::{
-    net::Ipv4Addr,
-    path::Path,
+    net::{Ipv4Addr, SocketAddr},
+    path::{Path, PathBuf},
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
@@ -36,14 +36,21 @@ use crate::{
     tls,
 };
 
-fn server(dir: &Path) -> Process {
+/// Starts the binary. `variables` are of the form `NAME=value`.
+fn start(variables: &[&str], args: &[String], address: SocketAddr, log: PathBuf) -> Process {
+    let variables = variables.iter().map(ToString::to_string);
+    let words: Vec<_> = variables.chain([program().display().to_string()]).chain(args.iter().cloned()).collect();
+    Process::start(Path::new("env"), &words, address, log).unwrap()
+}
+
+fn server(dir: &Path, variables: &[&str]) -> Process {
     let (client, peer) = (free_address().unwrap(), free_address().unwrap());
     let flags = etcd_flags(&dir.join("data"), "http", client, peer);
     let args = [&["server".to_owned()][..], &flags].concat();
-    Process::start(&program(), &args, client, dir.join("server.log")).unwrap()
+    start(variables, &args, client, dir.join("server.log"))
 }
 
-fn gateway(dir: &Path, behind: &Process) -> Process {
+fn gateway(dir: &Path, behind: &Process, variables: &[&str]) -> Process {
     let address = free_address().unwrap();
     let args = [
         "gateway".to_owned(),
@@ -51,7 +58,7 @@ fn gateway(dir: &Path, behind: &Process) -> Process {
         format!("--listen-client-urls=http://{address}"),
         "--log-level=error".to_owned(),
     ];
-    Process::start(&program(), &args, address, dir.join("gateway.log")).unwrap()
+    start(variables, &args, address, dir.join("gateway.log"))
 }
 
 fn attack_lasts() -> Duration {
@@ -61,7 +68,10 @@ fn attack_lasts() -> Duration {
 
 /// The memory that floods of streams and frames may take. Most of it is for the streams without a message that a
 /// connection may have.
-const GROWTH_MAX: u64 = 32 << 20;
+const GROWTH_MAX: u64 = 24 << 20;
+/// Each worker thread keeps the freed memory of a closed connection for a while. With several, the growth would depend
+/// on which of them serve the connections of a flood.
+const ONE_WORKER: &[&str] = &["TOKIO_WORKER_THREADS=1"];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn h1_floods_of_streams_and_frames_take_little_memory_and_no_lease() {
@@ -69,8 +79,9 @@ async fn h1_floods_of_streams_and_frames_take_little_memory_and_no_lease() {
     let plan = Plan { lasts, around: lasts, ..Plan::default() };
     for kind in ["server", "gateway"] {
         let dir = tempfile::tempdir().unwrap();
-        let server = Arc::new(server(dir.path()));
-        let front = if kind == "server" { Arc::clone(&server) } else { Arc::new(gateway(dir.path(), &server)) };
+        let server = Arc::new(server(dir.path(), ONE_WORKER));
+        let front =
+            if kind == "server" { Arc::clone(&server) } else { Arc::new(gateway(dir.path(), &server, ONE_WORKER)) };
         for attack in [Abuse::OpenStreams, Abuse::RapidReset, Abuse::FrameFlood] {
             let measured = Arc::clone(&front);
             let cpu_before = front.cpu().unwrap();
@@ -101,8 +112,8 @@ const UNREAD_MAX: u64 = 256 << 20;
 async fn h8_unread_responses_and_streams_stay_within_the_memory_budget() {
     const VALUES: usize = 16;
     let dir = tempfile::tempdir().unwrap();
-    let server = Arc::new(server(dir.path()));
-    let gateway = Arc::new(gateway(dir.path(), &server));
+    let server = Arc::new(server(dir.path(), &[]));
+    let gateway = Arc::new(gateway(dir.path(), &server, &[]));
     let channel = Target::at(server.address).connect_one().await.unwrap();
     for n in 0..VALUES {
         let value = vec![b'v'; 1 << 20].into();
@@ -194,8 +205,8 @@ async fn guess(target: Target, callers: usize, guesses: Arc<Guesses>) {
 async fn h10_password_guessing_is_limited_while_another_client_is_served() {
     const CALLERS: usize = 20;
     let dir = tempfile::tempdir().unwrap();
-    let server = server(dir.path());
-    let gateway = gateway(dir.path(), &server);
+    let server = server(dir.path(), &[]);
+    let gateway = gateway(dir.path(), &server, &[]);
     let root = || "root".to_owned();
     let mut auth = AuthClient::new(Target::at(server.address).connect_one().await.unwrap());
     let add = AuthUserAddRequest { name: root(), password: "right".into(), ..Default::default() };
