@@ -53,7 +53,7 @@ pub(crate) fn build(
         .layer(layer_fn(|inner| MetricsLayer::new(inner, metrics.clone())))
         // Turns failures of the layers below into statuses that are safe for clients.
         .layer(layer_fn(|inner| ErrorMappingLayer::new(inner, metrics.clone())))
-        // During a shutdown: ends streams and calls that wait for a lock, and lets other calls finish.
+        // During a shutdown: ends watches, keep-alives and waits for locks, and lets other calls finish.
         .layer(layer_fn(|inner| DrainLayer::new(inner, draining.clone())))
         // Refuses calls that go in circles between gateways.
         .layer(layer_fn(|inner| LoopGuardLayer::new(inner, config.id, is_remote_upstream)))

@@ -29,7 +29,7 @@ async fn a_gateway_that_stops_leaves_its_shares_and_its_address_to_the_others() 
     for name in ["first", "second"] {
         let mut gateway = Role::spawn(dir.path(), name, "gateway", "http", &flags);
         gateway.ready();
-        gateway.wait_for_log("registered session").await;
+        gateway.wait_for_log("registered session", 60).await;
         gateways.push(gateway);
     }
     member.wait_until("both have shares", async || keys("forebay/gateways/") == 2).await;
@@ -52,5 +52,5 @@ async fn a_gateway_does_not_take_the_gateways_behind_it_for_a_single_member() {
     };
     let back = start("back", &member);
     let front = start("front", &back);
-    front.wait_for_log("does not follow the member list").await;
+    front.wait_for_log("does not follow the member list", 60).await;
 }

@@ -97,15 +97,19 @@ impl Role {
 
     /// Waits up to a minute until a condition holds. Fails with this role's log.
     pub async fn wait_until(&self, what: &str, holds: impl AsyncFn() -> bool) {
+        self.wait_within(Duration::from_secs(60), what, holds).await;
+    }
+
+    async fn wait_within(&self, limit: Duration, what: &str, holds: impl AsyncFn() -> bool) {
         let began = Instant::now();
         while !holds().await {
-            assert!(began.elapsed() < Duration::from_secs(60), "{what}\n{}", self.log_text());
+            assert!(began.elapsed() < limit, "{what}\n{}", self.log_text());
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }
 
-    pub async fn wait_for_log(&self, text: &str) {
-        self.wait_until(text, async || self.log_text().contains(text)).await;
+    pub async fn wait_for_log(&self, text: &str, seconds: u64) {
+        self.wait_within(Duration::from_secs(seconds), text, async || self.log_text().contains(text)).await;
     }
 
     pub async fn wait_for_page(&self, path: &str, text: &str) {

@@ -58,7 +58,7 @@ async fn a_gateway_and_its_server_are_encrypted_and_verified_on_both_sides() {
     for role in [&server, &gateway] {
         let refusal = role.ask_plain("/version", "").await;
         assert!(refusal.starts_with("HTTP/1.0 400 ") && refusal.contains("Use https://"), "{refusal}");
-        role.wait_for_log("plain HTTP request on a TLS port").await;
+        role.wait_for_log("plain HTTP request on a TLS port", 10).await;
     }
 }
 

@@ -107,6 +107,6 @@ async fn mistakes_with_tls_to_an_endpoint_are_named_with_their_fix() {
     for (number, (port, more, expected)) in cases.into_iter().enumerate() {
         let args = [format!("--endpoints=https://localhost:{port}"), format!("--cacert={}", ours.ca().display())];
         let gateway = Role::spawn(dir.path(), &format!("gateway-{number}"), "gateway", "http", &[&args, more].concat());
-        gateway.wait_for_log(expected).await;
+        gateway.wait_for_log(expected, 30).await;
     }
 }
