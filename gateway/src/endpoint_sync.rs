@@ -77,7 +77,7 @@ pub(crate) async fn run(sync: EndpointSync, pool: &Pool, client: &GatewayClient)
 }
 
 fn is_refusal(status: &Status) -> bool {
-    [Error::UserEmpty, Error::PermissionDenied].iter().any(|error| error.message() == status.message())
+    [Error::UserEmpty, Error::PermissionDenied].iter().any(|error| error.matches(status))
 }
 
 /// Returns the members. A quorum confirms the list only if it would change the endpoints, because a linearizable read

@@ -159,6 +159,13 @@ errors! {
     DeadlineExceeded = DeadlineExceeded, "etcdserver: context deadline exceeded";
 }
 
+impl Error {
+    /// Returns whether a status is this error. Only the text counts, because codes differ between releases of etcd.
+    pub fn matches(self, status: &Status) -> bool {
+        status.message() == self.message()
+    }
+}
+
 impl From<Error> for Status {
     fn from(error: Error) -> Status {
         Status::new(error.code(), error.message())

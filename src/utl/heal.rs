@@ -187,7 +187,7 @@ async fn replace(
             let remove = async || cluster.member_remove(session.request(MemberRemoveRequest { id: old })).await;
             match retry_while_unavailable(remove).await {
                 // An attempt that timed out may have removed it.
-                Err(status) if status.message() == Error::MemberNotFound.message() => {}
+                Err(status) if Error::MemberNotFound.matches(&status) => {}
                 removed => drop(removed.with_context(|| format!("member remove; {}", how_to_resume(old, &add)))?),
             }
             writeln!(out, "removed member {old:x} at {}", member.peer_ur_ls.join(","))?;
@@ -220,9 +220,7 @@ async fn replace(
     }
     let add_member = async || match cluster.member_add(session.request(add.clone())).await {
         // IDs depend on the second. A member that was added in this second and removed again has used this one.
-        Err(status) if status.message() == Error::MemberNotFound.message() => {
-            Err(Status::unavailable(status.message()))
-        }
+        Err(status) if Error::MemberNotFound.matches(&status) => Err(Status::unavailable(status.message())),
         added => added,
     };
     let added = retry_while_unavailable(add_member).await;

@@ -168,7 +168,7 @@ impl ConnectionSettings {
             let ask = AuthenticateRequest { name: name.to_owned(), password: password.to_owned() };
             let answer = tokio::time::timeout(TIMEOUT, AuthClient::new(channel.clone()).authenticate(ask)).await;
             match answer.context("authenticate: no answer")? {
-                Err(status) if status.message() == forebay_proto::Error::AuthNotEnabled.message() => None,
+                Err(status) if forebay_proto::Error::AuthNotEnabled.matches(&status) => None,
                 answer => Some(MetadataValue::try_from(answer?.into_inner().token)?),
             }
         } else {

@@ -190,7 +190,7 @@ impl<S: Deref<Target = AdmissionState>> AdmittedCall<S> {
             CallFailure::DeadlineExceeded => self.code = Code::DeadlineExceeded,
             CallFailure::Refused(status) => {
                 self.code = status.code();
-                self.is_unserved = status.message() == Error::NoLeader.message();
+                self.is_unserved = Error::NoLeader.matches(status);
             }
             _ => {}
         }

@@ -72,7 +72,7 @@ impl TokenUsers {
             Ok(Ok(true)) => Ok(claimed.or_else(|| self.local_user(token))),
             Ok(Ok(false)) => Ok(None),
             // During a flood of tokens, clients get further by logging in again.
-            Ok(Err(status)) if status.message() == Error::TooManyRequests.message() => Ok(None),
+            Ok(Err(status)) if Error::TooManyRequests.matches(&status) => Ok(None),
             _ => Err(Status::unavailable("forebay: the upstream has not confirmed the token's user yet")),
         }
     }
@@ -104,7 +104,7 @@ impl TokenUsers {
             return Ok(TokenVerdict::Allowed);
         };
         let denial = denial(status.message());
-        let is = |error: Error| denial.as_ref().is_some_and(|denial| denial.message() == error.message());
+        let is = |error: Error| denial.as_ref().is_some_and(|denial| error.matches(denial));
         if is(Error::InvalidAuthToken) {
             Ok(TokenVerdict::Invalid)
         } else if is(Error::PermissionDenied) || is(Error::AuthOldRevision) {

@@ -233,7 +233,7 @@ impl<S: Handler> KeepAliveSession<S> {
 
     /// Handles the status with which an upstream stream ended. Returns an error if the client must get this status.
     fn on_status(&mut self, status: Status) -> Result<(), Status> {
-        if status.message() == Error::NoLeader.message() {
+        if Error::NoLeader.matches(&status) {
             // A replacement stream may meet an election that the old stream would have survived.
             let is_recent = |since: Instant| since.elapsed() < self.outage_max().min(ELECTION_MAX);
             let may_be_election = self.outage_since.is_some_and(is_recent)
@@ -242,7 +242,7 @@ impl<S: Handler> KeepAliveSession<S> {
         }
         // `Timeout` comes from a member that is reachable and waited for a leader in vain.
         let is_stream_lost = matches!(status.code(), Code::Unavailable | Code::Internal | Code::Cancelled)
-            && status.message() != Error::Timeout.message();
+            && !Error::Timeout.matches(&status);
         if is_stream_lost { self.on_stream_lost(&status) } else { Err(status) }
     }
 

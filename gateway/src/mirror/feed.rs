@@ -478,7 +478,7 @@ async fn can_mirror_prefixes(state: &MirrorState, identity: &CallerIdentity) -> 
     match state.caller.unary::<StatusResponse>(STATUS, &StatusRequest {}, identity, VERSION_WAIT_MAX).await {
         Ok(status) => Ok(sends_every_delete(version::parse(&status.version))),
         // The releases that are too old tell their status to everyone.
-        Err(denied) if denied.message() == Error::PermissionDenied.message() => Ok(true),
+        Err(denied) if Error::PermissionDenied.matches(&denied) => Ok(true),
         Err(failed) => Err(failed.into()),
     }
 }

@@ -185,7 +185,7 @@ async fn ends_with_no_leader(member: &UpstreamMember) -> bool {
     call.request.extensions_mut().insert(OwnStream(Scope::Member));
     let Ok(response) = member.handle(call).await else { return false };
     match ResponseReader::new(*response).next().await {
-        Ok(ResponsePart::End(trailers)) => response::status(&trailers).message() == Error::NoLeader.message(),
+        Ok(ResponsePart::End(trailers)) => Error::NoLeader.matches(&response::status(&trailers)),
         Ok(ResponsePart::Message(_)) | Err(_) => false,
     }
 }

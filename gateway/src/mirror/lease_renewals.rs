@@ -211,8 +211,8 @@ async fn run(shared: Arc<RenewalStreams>, key: StreamKey, id: StreamId, stream: 
     let unanswered = shared.with_pool(&key, |pool| pool.close(id));
     // Report a lost connection instead of a lost leader in two cases. A stream that was just opened met an election,
     // which the clients' own streams would have survived. If other members have a leader, only the connection is lost.
-    let is_connection_lost = end.message() == Error::NoLeader.message()
-        && (began.elapsed() < REFUSED_MAX || shared.leader.check().await.is_ok());
+    let is_connection_lost =
+        Error::NoLeader.matches(&end) && (began.elapsed() < REFUSED_MAX || shared.leader.check().await.is_ok());
     unanswered.end(&if is_connection_lost { Error::TimeoutDueToConnectionLost.into() } else { end });
 }
 

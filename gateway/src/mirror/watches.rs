@@ -247,7 +247,7 @@ impl PendingWatcher {
                 // A member forgets simple tokens when it restarts. The client has not noticed that, because its stream
                 // is still open. On a new stream it logs in again, but a refused watcher would be lost.
                 FeedError::Unauthorised(status)
-                    if status.message() == Error::InvalidAuthToken.message()
+                    if Error::InvalidAuthToken.matches(&status)
                         && identity.auth_revision().is_none()
                         && self.state.has_lost_member_since(self.stream.opened_at) =>
                 {
@@ -255,7 +255,7 @@ impl PendingWatcher {
                 }
                 FeedError::Unauthorised(status) => return CreateDecision::Refuse(cancel_reason(&status)),
                 // etcd 3.5.1 refuses every txn while it has no space, also one that only reads.
-                _ if status.message() == Error::NoSpace.message() => return CreateDecision::Feed,
+                _ if Error::NoSpace.matches(&status) => return CreateDecision::Feed,
                 _ if is_first && began.elapsed() >= FIRST_WATCHER_WAIT_MAX => {
                     return self.stream.end(Error::TimeoutDueToConnectionLost.into()).await;
                 }

@@ -159,9 +159,9 @@ impl GatewayUser {
         let token = match result {
             Ok(response) => response.token,
             // Auth is disabled, or the upstream has no Auth service.
-            Err(status) if status.message() == Error::AuthNotEnabled.message() => return Ok(()),
+            Err(status) if Error::AuthNotEnabled.matches(&status) => return Ok(()),
             Err(status) if status.code() == Code::Unimplemented => return Ok(()),
-            Err(status) if status.message() == Error::AuthFailed.message() => {
+            Err(status) if Error::AuthFailed.matches(&status) => {
                 self.wrong_password = Some((request.password, Instant::now() + WRONG_PASSWORD_PAUSE));
                 return Err(status);
             }

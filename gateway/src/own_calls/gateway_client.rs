@@ -77,14 +77,14 @@ impl GatewayClient {
         mark: Option<HeaderName>,
     ) -> Result<Bytes, Status> {
         let caller = self.caller.with_mark(mark).with_leader_required(Method::find(path).scope == Scope::Cluster);
-        let wants_token = |status: &Status| needs_login(status) || status.message() == Error::UserEmpty.message();
+        let wants_token = |status: &Status| needs_login(status) || Error::UserEmpty.matches(status);
         let mut logins = 0;
         loop {
             let identity = self.own.lock().await.identity().clone();
             let answered = caller.unary_bytes(path, request.clone(), &identity, timeout).await;
             // After a restore, etcd does not refuse an old simple token. It waits for the token's raft index.
             if self.has_user
-                && answered.as_ref().is_err_and(|status| status.message() == Error::Timeout.message())
+                && answered.as_ref().is_err_and(|status| Error::Timeout.matches(status))
                 && let Ok(mut own) = self.own.try_lock()
                 && *own.identity() == identity
             {

@@ -24,13 +24,13 @@ pub(crate) fn denial(reason: &str) -> Option<Status> {
 /// Returns true if the upstream refused a JWT only because users or roles have changed since the login. That says
 /// nothing about the user's permissions, and can happen any number of times in a row.
 pub(crate) fn is_outdated_jwt(status: &Status) -> bool {
-    denial(status.message()).is_some_and(|denial| denial.message() == Error::AuthOldRevision.message())
+    denial(status.message()).is_some_and(|denial| Error::AuthOldRevision.matches(&denial))
 }
 
 /// Returns true if the upstream refused a token that another login may replace: it is outdated or expired, or comes
 /// from a member with another key.
 pub(crate) fn needs_login(status: &Status) -> bool {
-    is_outdated_jwt(status) || status.message() == Error::InvalidAuthToken.message()
+    is_outdated_jwt(status) || Error::InvalidAuthToken.matches(status)
 }
 
 /// Returns the field from which etcd reads the token: the first `token`, otherwise the first `authorization`.

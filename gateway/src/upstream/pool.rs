@@ -131,7 +131,7 @@ impl Pool {
 
     /// Stores the answer to a status request of the gateway's own user.
     pub(crate) fn set_fallback_status(&self, answer: Result<StatusResponse, Status>) {
-        let is_denied = answer.as_ref().is_err_and(|error| error.message() == Error::PermissionDenied.message());
+        let is_denied = answer.as_ref().is_err_and(|error| Error::PermissionDenied.matches(error));
         self.0.is_status_restricted.store(is_denied, Ordering::Relaxed);
         self.0.fallback_status.store(answer.ok().map(Arc::new));
     }

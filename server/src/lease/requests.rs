@@ -153,7 +153,7 @@ impl Member {
                 tracing::debug!(lease, "revoked an expired lease");
             }
             // It was revoked in the meantime.
-            Err(status) if status.message() == Error::LeaseNotFound.message() => {}
+            Err(status) if Error::LeaseNotFound.matches(&status) => {}
             Err(status) => tracing::warn!(lease, error = status.message(), "failed to revoke an expired lease"),
         }
     }

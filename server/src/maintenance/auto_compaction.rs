@@ -67,7 +67,7 @@ async fn compact_for_ever(wanted: AutoCompaction, cluster: &impl Compactable) {
         tracing::info!(revision, mode = ?wanted, "starting auto compaction");
         let started = now();
         match cluster.compact(revision).await {
-            Err(status) if status.message() != Error::Compacted.message() => {
+            Err(status) if !Error::Compacted.matches(&status) => {
                 let error = status.message();
                 let retry_interval = schedule.interval();
                 tracing::warn!(revision, mode = ?wanted, error, ?retry_interval, "failed auto compaction");

@@ -206,13 +206,13 @@ async fn promote(member: &Member, id: &str, credentials: &Credentials) -> Result
     };
     match promoting.await {
         Ok(()) => Ok(json(members(member))),
-        Err(status) if status.message() == Error::MemberNotFound.message() => {
+        Err(status) if Error::MemberNotFound.matches(&status) => {
             Err((StatusCode::NOT_FOUND, "membership: ID not found".into()))
         }
-        Err(status) if status.message() == Error::MemberNotLearner.message() => {
+        Err(status) if Error::MemberNotLearner.matches(&status) => {
             Err((StatusCode::PRECONDITION_FAILED, "membership: can only promote a learner member".into()))
         }
-        Err(status) if status.message() == Error::LearnerNotReady.message() => {
+        Err(status) if Error::LearnerNotReady.matches(&status) => {
             Err((StatusCode::PRECONDITION_FAILED, Error::LearnerNotReady.message().into()))
         }
         Err(status) => {

@@ -168,5 +168,5 @@ async fn hashed(member: &Member, user: &str, password: String) -> Result<String,
 /// Replaces the error for a hash that cannot be decoded. Apply reports it as `AuthFailed`, but etcd sends another text
 /// for requests that set a password.
 fn undecodable(status: Status) -> Status {
-    if status.message() == Error::AuthFailed.message() { Status::unknown(UNDECODABLE) } else { status }
+    if Error::AuthFailed.matches(&status) { Status::unknown(UNDECODABLE) } else { status }
 }

@@ -191,7 +191,7 @@ impl Drop for WaitingKey {
 async fn delete_or_warn(caller: &LocalClient, delete: &TxnRequest) {
     let denials = [Error::InvalidAuthToken, Error::AuthOldRevision, Error::UserEmpty, Error::PermissionDenied];
     let deleted = match caller.txn(delete).await {
-        Err(status) if denials.iter().any(|denial| status.message() == denial.message()) => {
+        Err(status) if denials.iter().any(|denial| denial.matches(&status)) => {
             let (member, txn) = (caller.member(), Some(delete.clone()));
             let request = InternalRaftRequest { txn, ..Default::default() };
             member.propose(&member.auth().root(), request, member.internal_deadline()).await.map(drop)

@@ -112,7 +112,7 @@ impl WatchEvents {
 /// Converts an error as etcd's client does, which the services use in etcd. If the client library knows the error, only
 /// its text is left. A stop of the member keeps its code, so that clients try another member.
 fn client_error(status: Status) -> Status {
-    match Error::ALL.iter().any(|error| *error != Error::Stopped && error.message() == status.message()) {
+    match Error::ALL.iter().any(|error| *error != Error::Stopped && error.matches(&status)) {
         true => Status::unknown(status.message()),
         false => status,
     }

@@ -259,7 +259,7 @@ fn outcome(rpc: Rpc, response: &Result<Box<Response>, CallFailure>) -> Option<Up
     }
     let Some(code) = grpc::code(response.headers()) else { return Some(UpstreamOutcome::Served) };
     let text = response::status(response.headers());
-    let overloaded = text.message() == Error::TooManyRequests.message()
+    let overloaded = Error::TooManyRequests.matches(&text)
         || code == Code::Unavailable && text.message().starts_with(Error::Timeout.message());
     overloaded.then_some(UpstreamOutcome::Overloaded)
 }

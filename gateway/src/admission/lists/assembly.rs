@@ -51,12 +51,12 @@ impl ListAssembly {
 
     /// Returns true if a page failed because its revision was compacted after the first page.
     pub(super) fn was_compacted_meanwhile(&self, status: &HeaderMap) -> bool {
-        self.revision == 0 && self.next.is_some() && response::status(status).message() == Error::Compacted.message()
+        self.revision == 0 && self.next.is_some() && Error::Compacted.matches(&response::status(status))
     }
 
     /// Returns true if a page failed because its member does not have the first page's revision yet.
     pub(super) fn was_too_early(&self, status: &HeaderMap) -> bool {
-        self.next.is_some() && response::status(status).message() == Error::FutureRev.message()
+        self.next.is_some() && Error::FutureRev.matches(&response::status(status))
     }
 
     pub(super) fn objects(&self) -> u64 {

@@ -100,7 +100,7 @@ impl From<Status> for FeedError {
 
 /// Returns true if a limit of the upstream has refused a call. etcd's grpc-proxy keeps only the text.
 pub(super) fn is_limited(status: &Status) -> bool {
-    status.code() == Code::ResourceExhausted || status.message() == Error::TooManyRequests.message()
+    status.code() == Code::ResourceExhausted || Error::TooManyRequests.matches(status)
 }
 
 #[cfg(test)]

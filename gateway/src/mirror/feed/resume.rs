@@ -56,7 +56,7 @@ async fn are_same(
                     refusals += 1;
                     time::sleep(REFUSAL_PAUSE).await;
                 }
-                Err(status) if status.message() != Error::FutureRev.message() => {
+                Err(status) if !Error::FutureRev.matches(&status) => {
                     user.log_in_after(caller, status, &mut logins).await?;
                 }
                 _ => return Ok(false),

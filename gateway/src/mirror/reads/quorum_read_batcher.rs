@@ -246,7 +246,7 @@ impl BatcherState {
             let mut quickest = self.quickest.lock();
             *quickest = took.min(*quickest + *quickest / 16 + Duration::from_micros(100));
         }
-        if response.as_ref().is_err_and(|status| status.message() == Error::TooManyOps.message()) {
+        if response.as_ref().is_err_and(|status| Error::TooManyOps.matches(status)) {
             self.ranges_max.fetch_min((checks.ranges() / 2).max(1), Ordering::Relaxed);
         }
         let header = response?.header.ok_or_else(|| Status::internal("the upstream's response has no header"))?;

@@ -144,7 +144,7 @@ impl WatchAuthorizer {
         // If the upstream does not respond, streams stay open.
         for status in results.into_iter().filter_map(Result::err) {
             match FeedError::from(status) {
-                FeedError::Unauthorised(status) if status.message() == Error::InvalidAuthToken.message() => {
+                FeedError::Unauthorised(status) if Error::InvalidAuthToken.matches(&status) => {
                     rights.is_expired = true;
                 }
                 FeedError::Unauthorised(_) => is_denied = true,

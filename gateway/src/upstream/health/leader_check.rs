@@ -88,7 +88,7 @@ pub(crate) async fn read_report(result: Result<Box<Response>, CallFailure>) -> L
     let Ok(Err(trailers)) = response::unary(response).await else { return LeaderReport::HasLeader };
     let status = response::status(&trailers);
     match status.code() {
-        _ if status.message() == Error::NoLeader.message() => LeaderReport::Leaderless,
+        _ if Error::NoLeader.matches(&status) => LeaderReport::Leaderless,
         // This error says nothing about the leader.
         Code::Unavailable => LeaderReport::Unknown,
         // The member looks for its leader first, so any other error means that it has one.

@@ -80,7 +80,7 @@ pub(crate) async fn probe(connection: &Arc<Connection>, via: &http::HeaderValue)
         Err(status) if is_loop(&status) => EndpointHealth::of(EndpointRank::Ourselves),
         Err(status) if status.code() == Code::Unavailable => EndpointHealth::of(EndpointRank::Doubtful),
         // With auth enabled, a member returns its status only to authenticated users.
-        Err(status) if status.message() == Error::UserEmpty.message() => {
+        Err(status) if Error::UserEmpty.matches(&status) => {
             let (header, rank) = tokio::join!(header_by_refusal(connection, via), rank_by_refusal(connection, via));
             let ResponseHeader { cluster_id, member_id, .. } = header.unwrap_or_default();
             EndpointHealth { rank, status: None, cluster_id, member_id }
@@ -99,7 +99,7 @@ async fn rank_by_refusal(connection: &Arc<Connection>, via: &http::HeaderValue) 
         return EndpointRank::Leaderless;
     };
     let refused = answered.err();
-    let is_error = |error: Error| refused.as_ref().is_some_and(|status| status.message() == error.message());
+    let is_error = |error: Error| refused.as_ref().is_some_and(|status| error.matches(status));
     if is_error(Error::NoLeader) {
         EndpointRank::Leaderless
     } else if is_error(Error::NotSupportedForLearner) {
