@@ -4,11 +4,12 @@ use std::{
     fs::File,
     net::SocketAddr,
     path::{Path, PathBuf},
-    process::{Child, Command, ExitStatus, Stdio},
+    process::{Command, ExitStatus, Stdio},
     time::{Duration, Instant},
 };
 
 use anyhow::{Context as _, bail, ensure};
+use forebay_loadtest::process::KillOnDrop;
 
 use crate::http;
 
@@ -21,7 +22,7 @@ pub(crate) struct Process {
     command: Command,
     serves_at: SocketAddr,
     log: PathBuf,
-    child: Child,
+    child: KillOnDrop,
 }
 
 impl Process {
@@ -106,9 +107,7 @@ impl Process {
     }
 
     pub(crate) fn kill(&mut self) {
-        // These calls fail only if the process has already ended.
-        let _ = self.child.kill();
-        let _ = self.child.wait();
+        self.child.kill_and_wait();
     }
 
     /// Waits until the cluster version is known and the member can read and write.
@@ -128,13 +127,7 @@ impl Process {
     }
 }
 
-impl Drop for Process {
-    fn drop(&mut self) {
-        self.kill();
-    }
-}
-
-fn spawn(command: &mut Command, log: &Path) -> anyhow::Result<Child> {
+fn spawn(command: &mut Command, log: &Path) -> anyhow::Result<KillOnDrop> {
     let log = File::options().create(true).append(true).open(log)?;
     command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
     // Variables such as ETCD_NAME would be read as flags.
@@ -143,7 +136,7 @@ fn spawn(command: &mut Command, log: &Path) -> anyhow::Result<Child> {
             command.env_remove(name);
         }
     }
-    command.spawn().with_context(|| format!("cannot run {command:?}"))
+    command.spawn().map(KillOnDrop).with_context(|| format!("cannot run {command:?}"))
 }
 
 async fn is_serving(at: SocketAddr) -> anyhow::Result<()> {

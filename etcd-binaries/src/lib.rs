@@ -1,6 +1,8 @@
-//! Installed etcd binaries and free ports, for tests and comparisons that start a real etcd.
+//! Installed etcd binaries, free ports and child processes, for tests and comparisons that start a real etcd.
 //!
 //! This crate has only one small dependency, so it adds little to the build time of the tests that use it.
+
+mod child;
 
 use std::{
     env, io,
@@ -10,6 +12,8 @@ use std::{
 };
 
 use rustix::net::{self, AddressFamily, SocketFlags, SocketType};
+
+pub use crate::child::KillOnDrop;
 
 /// Returns the path of a program such as `3.7/etcd`, if `conformance/install-peers.sh` has installed it. The programs
 /// are in `$FOREBAY_PEERS`, or by default in `~/.cache/forebay-peers`.

@@ -4,19 +4,19 @@ use std::{
     fs::{self, File},
     net::{SocketAddr, TcpStream},
     path::{Path, PathBuf},
-    process::{Child, Command, Stdio},
+    process::{Command, Stdio},
     time::{Duration, Instant},
 };
 
 use anyhow::{Context as _, bail};
-pub use forebay_etcd_binaries::{etcd_binary, free_address};
+pub use forebay_etcd_binaries::{KillOnDrop, etcd_binary, free_address};
 
 use crate::separate_cores;
 
 /// A running server. It is killed on drop.
 #[derive(Debug)]
 pub struct Process {
-    child: Child,
+    child: KillOnDrop,
     /// The client address.
     pub address: SocketAddr,
     log: PathBuf,
@@ -31,7 +31,7 @@ impl Process {
         let child = separate_cores::as_server(|| command.spawn())
             .flatten()
             .with_context(|| format!("cannot start {}", program.display()))?;
-        let mut process = Process { child, address, log };
+        let mut process = Process { child: KillOnDrop(child), address, log };
         let deadline = Instant::now() + Duration::from_secs(20);
         while TcpStream::connect_timeout(&address, Duration::from_millis(200)).is_err() {
             if let Some(status) = process.child.try_wait()? {
@@ -113,13 +113,6 @@ fn memory(process: u32, of: &str) -> anyhow::Result<u64> {
     let line = status.lines().find_map(|line| line.strip_prefix(of)).context("no such line in status")?;
     let kib: u64 = line.split_whitespace().next().context("the line has no value")?.parse()?;
     Ok(kib * 1024)
-}
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-    }
 }
 
 /// Returns etcd's flags for a cluster of one member with these addresses. With the scheme `https`, the member creates a

@@ -4,10 +4,12 @@ use std::{
     fs,
     os::unix::fs::symlink,
     path::Path,
-    process::{Child, Command, Stdio},
+    process::{Command, Stdio},
     time::{Duration, Instant},
 };
 
+use forebay_loadtest::process::KillOnDrop;
+use rustix::process::Signal;
 use tokio::net::TcpStream;
 
 use crate::{
@@ -17,7 +19,7 @@ use crate::{
 
 /// A proxy that runs under the name `etcd`. It is killed on drop.
 struct Proxy {
-    child: Child,
+    child: KillOnDrop,
     port: u16,
 }
 
@@ -26,7 +28,7 @@ impl Proxy {
     fn start(dir: &Path, command: &str, awaited: &str, args: &[String]) -> Proxy {
         let (etcd, log, port) = (dir.join("etcd"), dir.join("proxy.log"), free_port());
         let _ = symlink(program(), &etcd);
-        let mut child = Command::new(&etcd)
+        let child = Command::new(&etcd)
             .args([command, "start", &format!("--listen-addr=127.0.0.1:{port}")])
             .args(args)
             .env_clear()
@@ -34,6 +36,7 @@ impl Proxy {
             .stderr(fs::File::create(&log).unwrap())
             .spawn()
             .expect("the binary runs");
+        let mut child = KillOnDrop(child);
         let log_text = || fs::read_to_string(&log).unwrap_or_default();
         let deadline = Instant::now() + Duration::from_secs(60);
         while !log_text().contains(awaited) {
@@ -51,16 +54,8 @@ impl Proxy {
 
     /// Stops the proxy with SIGTERM and waits for its end.
     fn stop(&mut self) {
-        let id = self.child.id().to_string();
-        assert!(Command::new("kill").arg(&id).status().unwrap().success());
+        self.child.signal(Signal::TERM).unwrap();
         self.child.wait().unwrap();
-    }
-}
-
-impl Drop for Proxy {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
     }
 }
 

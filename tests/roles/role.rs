@@ -3,12 +3,12 @@
 use std::{
     fs,
     path::{Path, PathBuf},
-    process::{Child, Command, Stdio},
+    process::{Command, Stdio},
     time::{Duration, Instant},
 };
 
 use forebay_edge::tls::Connector;
-use forebay_loadtest::process::{cpu_of, free_address};
+use forebay_loadtest::process::{KillOnDrop, cpu_of, free_address};
 use rustix::process::{Pid, Resource, Rlimit, Signal};
 use tokio::{
     io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _},
@@ -26,7 +26,7 @@ pub const ENVIRONMENT: &str = "environment";
 
 /// A running role. It is killed on drop.
 pub struct Role {
-    child: Child,
+    child: KillOnDrop,
     /// The client port. It may change until [`Role::ready`] returns.
     pub port: u16,
     log: PathBuf,
@@ -85,8 +85,7 @@ impl Role {
 
     /// Kills the process, starts it on another client port, and waits until it is ready.
     pub fn restart(&mut self) {
-        self.child.kill().unwrap();
-        self.child.wait().unwrap();
+        self.child.kill_and_wait();
         (self.child, self.port) = run(&self.log, &self.arguments);
         self.ready();
     }
@@ -143,7 +142,7 @@ impl Role {
     }
 
     pub fn signal(&self, signal: Signal) {
-        rustix::process::kill_process(Pid::from_child(&self.child), signal).unwrap();
+        self.child.signal(signal).unwrap();
     }
 
     /// Sends SIGTERM `signals` times and waits for the process to end. Returns how long that took.
@@ -205,7 +204,7 @@ pub fn forebay(dir: &Path, words: &str) -> Result<String, String> {
 }
 
 /// Starts the binary on a free port.
-fn run(log: &Path, (role, scheme, args): &(String, String, Vec<String>)) -> (Child, u16) {
+fn run(log: &Path, (role, scheme, args): &(String, String, Vec<String>)) -> (KillOnDrop, u16) {
     let (port, dir) = (free_port(), log.parent().expect("a log is in a directory"));
     let system_cas = Some(dir.join(SYSTEM_CAS)).filter(|path| path.exists());
     let environment = fs::read_to_string(dir.join(ENVIRONMENT)).unwrap_or_default();
@@ -223,14 +222,7 @@ fn run(log: &Path, (role, scheme, args): &(String, String, Vec<String>)) -> (Chi
         .stderr(fs::File::create(log).unwrap())
         .spawn()
         .expect("the binary runs");
-    (child, port)
-}
-
-impl Drop for Role {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-    }
+    (KillOnDrop(child), port)
 }
 
 /// Sends a request and reads the response until the connection ends.

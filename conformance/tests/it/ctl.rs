@@ -16,8 +16,9 @@ use forebay_conformance::{
     peers,
     target::{Target, TargetKind, require},
 };
+use forebay_loadtest::process::KillOnDrop;
 use forebay_proto::etcdserverpb::{CompactionRequest, PutRequest};
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::{
@@ -28,7 +29,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use crate::{KillOnDrop, harness::tests};
+use crate::{exit_within, harness::tests};
 
 tests! {
     Light elect_runs_a_command_only_while_it_leads;
@@ -229,35 +230,25 @@ async fn a_dial_timeout_of_zero_is_no_limit() -> anyhow::Result<()> {
     Ok(())
 }
 
-impl KillOnDrop {
-    /// Reads up to a line of the output that is equal to `last`, and returns the lines before it.
-    async fn lines_before(&mut self, last: &'static str) -> anyhow::Result<Vec<String>> {
-        let output = BufReader::new(self.0.stdout.take().context("stdout is piped")?);
-        let reading = spawn_blocking(move || {
-            let mut before = Vec::new();
-            for line in output.lines() {
-                match line? {
-                    line if line == last => return Ok(before),
-                    line => before.push(line),
-                }
+/// Reads up to a line of the output that is equal to `last`, and returns the lines before it.
+async fn lines_before(command: &mut Child, last: &'static str) -> anyhow::Result<Vec<String>> {
+    let output = BufReader::new(command.stdout.take().context("stdout is piped")?);
+    let reading = spawn_blocking(move || {
+        let mut before = Vec::new();
+        for line in output.lines() {
+            match line? {
+                line if line == last => return Ok(before),
+                line => before.push(line),
             }
-            anyhow::bail!("the output ended after {} lines, without {last:?}", before.len())
-        });
-        timeout(LIMIT, reading).await.with_context(|| format!("{last:?} was not printed"))??
-    }
+        }
+        anyhow::bail!("the output ended after {} lines, without {last:?}", before.len())
+    });
+    timeout(LIMIT, reading).await.with_context(|| format!("{last:?} was not printed"))??
+}
 
-    /// Waits for the end of the command, and returns its exit status.
-    async fn status(&mut self) -> anyhow::Result<Option<i32>> {
-        let ending = async {
-            loop {
-                match self.0.try_wait()? {
-                    Some(status) => return Ok(status.code()),
-                    None => sleep(Duration::from_millis(50)).await,
-                }
-            }
-        };
-        timeout(LIMIT, ending).await.context("the command does not end")?
-    }
+/// Waits for the end of the command, and returns its exit status.
+async fn exit_code(command: &mut Child) -> anyhow::Result<Option<i32>> {
+    Ok(exit_within(command, LIMIT).await?.context("the command does not end")?.code())
 }
 
 /// Relays one connection to a member. Returns as soon as the client has sent `marker` in so many pieces, with the last
@@ -293,12 +284,12 @@ async fn a_signal_ends_lock_and_elect_at_every_step_before_their_command() -> an
         let mut lock = KillOnDrop(spawn(&listener.local_addr()?.to_string(), words)?);
         let (held, mut from_client, mut to_member) =
             timeout(LIMIT, relay_until(&listener, target.client, b"jobs/", step)).await??;
-        kill_process(Pid::from_child(&lock.0), Signal::TERM)?;
+        lock.signal(Signal::TERM)?;
         // The command can get no response before the signal. It reacts by sending more: it revokes its lease.
         timeout(LIMIT, from_client.peek(&mut [0])).await??;
         to_member.write_all(&held).await?;
         tokio::spawn(async move { tokio::io::copy(&mut from_client, &mut to_member).await });
-        assert_eq!(lock.status().await?, Some(1), "{words:?}, step {step}");
+        assert_eq!(exit_code(&mut lock).await?, Some(1), "{words:?}, step {step}");
         let keys = run(&target.url(), &["get", "--prefix", "jobs/", "--command-timeout=60s"], "")?;
         assert_eq!(keys, (Some(0), String::new()), "{words:?}, step {step}");
     }
@@ -308,13 +299,13 @@ async fn a_signal_ends_lock_and_elect_at_every_step_before_their_command() -> an
 async fn a_txn_outlasts_a_restart_while_it_is_typed() -> anyhow::Result<()> {
     let mut target = member_with_auth(&[]).await?;
     let mut txn = KillOnDrop(spawn(&target.url(), &["txn", "-i", "--user=root:secret", SLOW_LOGIN])?);
-    let mut input = txn.0.stdin.take().context("stdin is piped")?;
-    let mut output = BufReader::new(txn.0.stdout.take().context("stdout is piped")?).lines();
+    let mut input = txn.stdin.take().context("stdin is piped")?;
+    let mut output = BufReader::new(txn.stdout.take().context("stdout is piped")?).lines();
     assert_eq!(output.next().transpose()?.as_deref(), Some("compares:"));
     target.kill();
     target.restart().await?;
     input.write_all(b"\nput key value\n\n\n")?;
-    assert_eq!(txn.status().await?, Some(0));
+    assert_eq!(exit_code(&mut txn).await?, Some(0));
     Ok(())
 }
 
@@ -332,7 +323,7 @@ async fn commands_that_wait_outlast_a_lost_quorum() -> anyhow::Result<()> {
     // This command ends by itself when the key is there, or when it loses its parent.
     let script = r#"echo leads; until [ "$("$F" ctl get end 2>/dev/null)" ]; do kill -0 $PPID || exit; sleep 1; done"#;
     let mut leader = KillOnDrop(spawn(&url, &["elect", "job", "me", "--", "sh", "-c", script])?);
-    leader.lines_before("leads").await?;
+    lines_before(&mut leader, "leads").await?;
     sleep(Duration::from_secs(1)).await;
     // Neither can resume its watch after this.
     cluster.members[0].put("other", "1").await?;
@@ -342,13 +333,13 @@ async fn commands_that_wait_outlast_a_lost_quorum() -> anyhow::Result<()> {
     cluster.kill(1);
     // A member ends the streams that require a leader after three election timeouts.
     sleep(Duration::from_secs(6)).await;
-    assert_eq!(KillOnDrop(spawn(&url, &["lease", "keep-alive", "--once", &lease])?).status().await?, Some(2));
+    assert_eq!(exit_code(&mut KillOnDrop(spawn(&url, &["lease", "keep-alive", "--once", &lease])?)).await?, Some(2));
     cluster.restart_as(1, TargetKind::Server).await?;
     cluster.wait("the release", async |_| Ok(run(&url, &["del", "name/first"], "")?.0 == Some(0))).await?;
-    lock.lines_before("locked").await?;
+    lines_before(&mut lock, "locked").await?;
     sleep(Duration::from_secs(1)).await;
     cluster.put(0, "end", "now").await?;
-    assert_eq!(leader.status().await?, Some(0), "the leader is not deposed");
+    assert_eq!(exit_code(&mut leader).await?, Some(0), "the leader is not deposed");
     Ok(())
 }
 
@@ -367,7 +358,7 @@ async fn a_compaction_does_not_end_a_watch_whose_output_is_not_read() -> anyhow:
     sleep(Duration::from_secs(8)).await;
     kv.compact(CompactionRequest { revision, physical: true }).await?;
     cluster.put(0, "key", "last").await?;
-    let lines = watch.lines_before("last").await?;
+    let lines = lines_before(&mut watch, "last").await?;
     assert_eq!(lines.iter().filter(|line| *line == "PUT").count(), EVENTS + 1);
     Ok(())
 }
@@ -428,7 +419,7 @@ async fn cut_off_waiting_locks() -> anyhow::Result<()> {
         cluster.wait("the release", async |_| Ok(release()?.0 == Some(0))).await?;
     }
     for lock in &mut locks {
-        lock.lines_before("locked").await?;
+        lines_before(lock, "locked").await?;
     }
     Ok(())
 }

@@ -5,7 +5,7 @@ use std::{
     collections::BTreeMap,
     fs,
     path::{Path, PathBuf},
-    process::{Child, Command, Stdio},
+    process::{Command, Stdio},
     time::{Duration, SystemTime},
 };
 
@@ -15,7 +15,7 @@ use forebay_conformance::{
     peers::{self, Missing, Release},
     target::{NAME, Target, TargetKind, require},
 };
-use forebay_loadtest::process::free_address;
+use forebay_loadtest::process::{KillOnDrop, free_address};
 
 use crate::{for_each_installed, harness::tests, within};
 
@@ -98,36 +98,14 @@ fn commands(target: &Target) -> anyhow::Result<Vec<(Vec<String>, bool)>> {
     Ok(changing.chain(reading.into_iter().map(|args| (args, false))).collect())
 }
 
-/// A child process that is killed on drop, because it may wait for a lock for ever.
-struct TimeLimitedChild(Child);
-
-impl TimeLimitedChild {
-    fn start(program: &Path, args: &[String], log: &Path) -> anyhow::Result<TimeLimitedChild> {
-        let log = fs::File::create(log)?;
-        let mut command = Command::new(program);
-        command.args(args).stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
-        Ok(TimeLimitedChild(command.spawn().with_context(|| format!("cannot run {command:?}"))?))
-    }
-
-    /// Returns whether the process succeeded, or `None` if it still runs after this time.
-    async fn succeeded(&mut self, within: Duration) -> anyhow::Result<Option<bool>> {
-        let began = tokio::time::Instant::now();
-        loop {
-            match self.0.try_wait()? {
-                Some(status) => return Ok(Some(status.success())),
-                None if began.elapsed() > within => return Ok(None),
-                None => tokio::time::sleep(Duration::from_millis(10)).await,
-            }
-        }
-    }
-}
-
-impl Drop for TimeLimitedChild {
-    fn drop(&mut self) {
-        // These calls fail only if the process has already ended.
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
+/// Runs a program, which may wait for a lock for ever. Returns whether it succeeded, or `None` if it was killed after
+/// `limit`.
+async fn succeeds_within(program: &Path, args: &[String], log: &Path, limit: Duration) -> anyhow::Result<Option<bool>> {
+    let log = fs::File::create(log)?;
+    let mut command = Command::new(program);
+    command.args(args).stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
+    let mut child = KillOnDrop(command.spawn().with_context(|| format!("cannot run {command:?}"))?);
+    Ok(crate::exit_within(&mut child, limit).await?.map(|status| status.success()))
 }
 
 /// Starts a member, and then runs every Forebay command on the member's data directory.
@@ -147,9 +125,7 @@ async fn commands_change_nothing(kind: TargetKind) -> anyhow::Result<()> {
     let before = state(&target.data_dir())?;
     let log = target.scratch().join("command.log");
     for (args, changes) in commands(&target)? {
-        let mut command = TimeLimitedChild::start(&forebay, &args, &log)?;
-        let succeeded = command.succeeded(Duration::from_secs(30)).await?;
-        drop(command);
+        let succeeded = succeeds_within(&forebay, &args, &log, Duration::from_secs(30)).await?;
         let output = fs::read_to_string(&log)?;
         ensure!(state(&target.data_dir())? == before, "{args:?} changed the directory of a running {kind}:\n{output}");
         ensure!(!changes || succeeded == Some(false), "{args:?} was not refused ({succeeded:?}):\n{output}");
@@ -184,9 +160,7 @@ async fn keeps_etcd_out() -> anyhow::Result<()> {
     let log = target.scratch().join("command.log");
     let attempts = for_each_installed(others, async |(program, args)| {
         let path = peers::require_tool(program)?;
-        let mut command = TimeLimitedChild::start(&path, &args, &log)?;
-        let succeeded = command.succeeded(Duration::from_secs(2)).await?;
-        drop(command);
+        let succeeded = succeeds_within(&path, &args, &log, Duration::from_secs(2)).await?;
         ensure!(succeeded != Some(true), "{program} {args:?} had its way:\n{}", fs::read_to_string(&log)?);
         ensure!(inode(&db)? == was, "{program} {args:?} put another db file there");
         Ok(())

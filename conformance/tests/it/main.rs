@@ -44,7 +44,7 @@ mod tools;
 mod watches;
 
 use std::{
-    process::{Child, Command, ExitCode, Stdio},
+    process::{Child, Command, ExitCode, ExitStatus, Stdio},
     time::Duration,
 };
 
@@ -104,15 +104,13 @@ fn main() -> ExitCode {
     ])
 }
 
-/// A child process that is killed on drop.
-struct KillOnDrop(Child);
-
-impl Drop for KillOnDrop {
-    fn drop(&mut self) {
-        // These calls fail only if the process has already ended.
-        let _ = self.0.kill();
-        let _ = self.0.wait();
+/// Returns the exit status of a process, or `None` if it still runs after `limit`.
+async fn exit_within(child: &mut Child, limit: Duration) -> anyhow::Result<Option<ExitStatus>> {
+    let began = tokio::time::Instant::now();
+    while child.try_wait()?.is_none() && began.elapsed() <= limit {
+        tokio::time::sleep(Duration::from_millis(10)).await;
     }
+    Ok(child.try_wait()?)
 }
 
 /// Runs a test with a time limit, so that a process that hangs cannot block it for ever.

@@ -12,9 +12,9 @@ use forebay_conformance::{
     peers::{self, Missing},
     target::{TargetKind, require},
 };
-use forebay_loadtest::process::{etcd_flags, free_address};
+use forebay_loadtest::process::{KillOnDrop, etcd_flags, free_address};
 
-use crate::{KillOnDrop, command_succeeds, harness::tests};
+use crate::{command_succeeds, harness::tests};
 
 tests! {
     Light systemd_gets_ready_watchdog_and_stopping_notifications;
@@ -62,7 +62,7 @@ async fn systemd_gets_ready_watchdog_and_stopping_notifications() -> anyhow::Res
     };
     let server = start("server", &etcd_flags(&scratch.path().join("data"), "http", client, peer));
     let ready = receive(&server.1);
-    assert!(ready.starts_with("READY=1\n") && ready.contains(&format!("MAINPID={}", server.0.0.id())), "{ready}");
+    assert!(ready.starts_with("READY=1\n") && ready.contains(&format!("MAINPID={}", server.0.id())), "{ready}");
     // After READY, the port must accept connections.
     std::net::TcpStream::connect(client).unwrap();
     let args = [format!("--endpoints={client}"), format!("--listen-client-urls=http://{front}")];
@@ -71,9 +71,9 @@ async fn systemd_gets_ready_watchdog_and_stopping_notifications() -> anyhow::Res
     std::net::TcpStream::connect(front).unwrap();
     for (mut role, socket) in [gateway, server] {
         assert!((0..2).all(|_| receive(&socket) == "WATCHDOG=1"));
-        assert!(command_succeeds("kill", &["-TERM", &role.0.id().to_string()]));
+        role.signal(rustix::process::Signal::TERM).unwrap();
         while !receive(&socket).starts_with("STOPPING=1\n") {}
-        role.0.wait().unwrap();
+        role.wait().unwrap();
     }
     Ok(())
 }

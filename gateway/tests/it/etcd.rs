@@ -1,12 +1,12 @@
 //! Runs real etcd, if it is installed.
 
 use std::{
-    process::{Child, Command, Stdio},
+    process::{Command, Stdio},
     time::{Duration, Instant},
 };
 
 use forebay_edge::{Api, Body, Request, Response, Service};
-use forebay_etcd_binaries::{etcd_binary, free_address};
+use forebay_etcd_binaries::{KillOnDrop, etcd_binary, free_address};
 use futures::future::BoxFuture;
 use hyper::client::conn::http2::{SendRequest, handshake};
 use hyper_util::rt::{TokioExecutor, TokioIo};
@@ -19,7 +19,7 @@ pub(crate) const RELEASES: [&str; 3] = ["3.4", "3.5", "3.7"];
 /// A member on free ports. Dropping this stops the member.
 pub(crate) struct Etcd {
     command: Command,
-    process: Child,
+    process: KillOnDrop,
     pub(crate) url: String,
     _data: TempDir,
 }
@@ -33,13 +33,12 @@ impl Etcd {
     /// Stops the member as an operator does, starts it again and waits until it serves. Returns how long stopping took.
     async fn restart(&mut self) -> Duration {
         let began = Instant::now();
-        let pid = rustix::process::Pid::from_child(&self.process);
-        rustix::process::kill_process(pid, rustix::process::Signal::TERM).expect("it runs");
+        self.process.signal(rustix::process::Signal::TERM).expect("it runs");
         while self.process.try_wait().expect("a child").is_none() {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
         let took = began.elapsed();
-        self.process = self.command.spawn().expect("etcd starts");
+        self.process = KillOnDrop(self.command.spawn().expect("etcd starts"));
         self.serves().await;
         took
     }
@@ -67,13 +66,6 @@ impl Etcd {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
         panic!("etcd at {} does not serve", self.url);
-    }
-}
-
-impl Drop for Etcd {
-    fn drop(&mut self) {
-        let _ = self.process.kill();
-        let _ = self.process.wait();
     }
 }
 
@@ -105,7 +97,7 @@ impl Cluster {
                 .args(["--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer])
                 .stdout(Stdio::null())
                 .stderr(Stdio::null());
-            let process = command.spawn().expect("etcd starts");
+            let process = KillOnDrop(command.spawn().expect("etcd starts"));
             cluster.members.push(Etcd { command, process, url, _data: data });
         }
         for member in &mut cluster.members {

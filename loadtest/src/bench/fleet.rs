@@ -6,12 +6,13 @@
 use std::{
     io::{BufRead as _, BufReader},
     path::PathBuf,
-    process::{Child, Command, Stdio},
+    process::{Command, Stdio},
     thread,
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
 use anyhow::{Context as _, ensure};
+use forebay_etcd_binaries::KillOnDrop;
 use futures::future::LocalBoxFuture;
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
@@ -87,17 +88,6 @@ impl Share {
     }
 }
 
-/// A child process, which is killed on drop.
-struct Member(Child);
-
-impl Drop for Member {
-    fn drop(&mut self) {
-        // Both calls fail only if the process has already ended.
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
-
 impl Fleet {
     /// Runs all processes to their end. Calls `tick` for each second, after every process has reported that second.
     pub async fn run(&self, plan: &Plan, target: usize, mut tick: impl FnMut(&Interval)) -> anyhow::Result<f64> {
@@ -114,7 +104,7 @@ impl Fleet {
                 .spawn()
                 .with_context(|| format!("cannot start {}", self.program.display()))?;
             let output = child.stdout.take().context("its output was asked for")?;
-            members.push(Member(child));
+            members.push(KillOnDrop(child));
             let sender = sender.clone();
             thread::spawn(move || {
                 for line in BufReader::new(output).lines().map_while(Result::ok) {

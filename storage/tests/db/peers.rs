@@ -1,9 +1,10 @@
 //! Opens our files with etcd and its tools, and files of etcd with our engine.
 
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
+use forebay_etcd_binaries::KillOnDrop;
 use forebay_proto::{leasepb, mvccpb::KeyValue};
 use forebay_storage::db::{Db, Options, ReadTxn};
 use forebay_storage::schema;
@@ -137,7 +138,7 @@ fn etcds_tools_read_our_file_and_agree_on_its_hashes() {
 
 /// A running etcd member. It is killed when dropped.
 struct Member {
-    process: Child,
+    process: KillOnDrop,
     client: String,
     etcdctl: PathBuf,
 }
@@ -154,7 +155,7 @@ impl Member {
             .stderr(Stdio::null())
             .spawn()
             .unwrap();
-        let member = Self { process, client, etcdctl: etcdctl.to_path_buf() };
+        let member = Self { process: KillOnDrop(process), client, etcdctl: etcdctl.to_path_buf() };
         let deadline = Instant::now() + Duration::from_secs(60);
         let health = ["--endpoints", &member.client, "--command-timeout", "1s", "endpoint", "health"];
         while !Command::new(etcdctl).args(health).output().unwrap().status.success() {
@@ -169,16 +170,8 @@ impl Member {
 
     /// Stops the member with SIGTERM, so that all data is in its files.
     fn stop(mut self) {
-        let id = i32::try_from(self.process.id()).ok().and_then(rustix::process::Pid::from_raw).unwrap();
-        rustix::process::kill_process(id, rustix::process::Signal::TERM).unwrap();
+        self.process.signal(rustix::process::Signal::TERM).unwrap();
         self.process.wait().unwrap();
-    }
-}
-
-impl Drop for Member {
-    fn drop(&mut self) {
-        let _ = self.process.kill();
-        let _ = self.process.wait();
     }
 }
 

@@ -2,10 +2,11 @@
 
 use std::{
     path::PathBuf,
-    process::{Child, Command, Stdio},
+    process::{Command, Stdio},
     time::{Duration, Instant},
 };
 
+use forebay_etcd_binaries::KillOnDrop;
 use forebay_proto::{etcdserverpb, raftpb::EntryType};
 
 use super::*;
@@ -17,15 +18,6 @@ pub(crate) fn peer(release: &str, program: &str) -> Option<PathBuf> {
         eprintln!("skipped: {program} {release} is not installed; run conformance/install-peers.sh");
     }
     path
-}
-
-struct KillOnDrop(Child);
-
-impl Drop for KillOnDrop {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
 }
 
 /// Starts a real member on `data`, puts `keys` keys, and kills the member.
