@@ -1,5 +1,6 @@
 //! Reads the fields of a protobuf message without decoding or copying their content.
 
+use forebay_proto::varint;
 use prost::encoding::{self, DecodeContext, WireType};
 
 /// The content of a protobuf field.
@@ -26,10 +27,10 @@ pub(crate) fn fields<'a>(
 /// Returns whether the last field ends where the message ends, whatever the fields contain.
 pub(crate) fn is_whole(mut message: &[u8]) -> bool {
     while !message.is_empty() {
-        let skipped = match lenient_varint(&mut message).map(|tag| tag & 7) {
-            Some(0) => lenient_varint(&mut message).map(|_| 0),
+        let skipped = match varint::take(&mut message).map(|tag| tag & 7) {
+            Some(0) => varint::take(&mut message).map(|_| 0),
             Some(1) => Some(8),
-            Some(2) => lenient_varint(&mut message),
+            Some(2) => varint::take(&mut message),
             // Start and end of a group.
             Some(3 | 4) => Some(0),
             Some(5) => Some(4),
@@ -40,12 +41,6 @@ pub(crate) fn is_whole(mut message: &[u8]) -> bool {
         message = rest;
     }
     true
-}
-
-/// Reads a varint as etcd up to 3.6 does, which drops the bits beyond 64.
-fn lenient_varint(message: &mut &[u8]) -> Option<u64> {
-    let len = message.iter().take(10).position(|byte| *byte < 0x80)? + 1;
-    Some(message.split_off(..len)?.iter().rev().fold(0, |number, byte| number << 7 | u64::from(byte & 0x7f)))
 }
 
 /// Reads one field and advances `message` past it.

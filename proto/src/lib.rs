@@ -67,6 +67,7 @@ mod range;
 pub mod rpc;
 pub mod suggest;
 pub mod tap;
+pub mod varint;
 
 pub use error::Error;
 pub use nesting::{NestingError, TXN_DEPTH_MAX, decode_raft_request, decode_txn, each_part, txn_operations};

@@ -5,7 +5,7 @@
 
 use std::{collections::HashMap, fmt::Write as _, sync::LazyLock};
 
-use forebay_proto::DESCRIPTORS;
+use forebay_proto::{DESCRIPTORS, varint};
 use prost::Message as _;
 use prost_types::{DescriptorProto, EnumDescriptorProto, FileDescriptorSet, field_descriptor_proto::Type};
 
@@ -66,7 +66,7 @@ fn message(of: &str, mut bytes: &[u8], depth: usize) -> Option<String> {
     let fields = TYPES.messages.get(of).filter(|_| depth < DEPTH_LIMIT)?;
     let mut texts: Vec<(usize, String)> = Vec::new();
     while !bytes.is_empty() {
-        let tag = varint(&mut bytes)?;
+        let tag = varint::take(&mut bytes)?;
         let number = u32::try_from(tag >> 3).ok().filter(|number| *number > 0)?;
         let wire = Wire::read(tag & 7, &mut bytes)?;
         match fields.get(&number) {
@@ -91,14 +91,14 @@ enum Wire<'b> {
 impl<'b> Wire<'b> {
     fn read(kind: u64, bytes: &mut &'b [u8]) -> Option<Self> {
         Some(match kind {
-            0 => Self::Varint(varint(bytes)?),
+            0 => Self::Varint(varint::take(bytes)?),
             1 => {
                 let (word, rest) = bytes.split_first_chunk()?;
                 *bytes = rest;
                 Self::Fixed64(u64::from_le_bytes(*word))
             }
             2 => {
-                let len = usize::try_from(varint(bytes)?).ok()?;
+                let len = usize::try_from(varint::take(bytes)?).ok()?;
                 let (value, rest) = bytes.split_at_checked(len)?;
                 *bytes = rest;
                 Self::Bytes(value)
@@ -123,19 +123,6 @@ impl<'b> Wire<'b> {
     }
 }
 
-fn varint(bytes: &mut &[u8]) -> Option<u64> {
-    let mut value = 0u64;
-    for shift in (0..64).step_by(7) {
-        let (byte, rest) = bytes.split_first()?;
-        *bytes = rest;
-        value |= u64::from(byte & 0x7f) << shift;
-        if *byte < 0x80 {
-            return Some(value);
-        }
-    }
-    None
-}
-
 impl Field {
     fn print(&self, wire: Wire<'_>, depth: usize, texts: &mut Vec<(usize, String)>) -> Option<()> {
         let mut push = |value: String| texts.push((self.index, format!("{}:{value}", self.name)));
@@ -148,7 +135,7 @@ impl Field {
             // A packed repeated field.
             (_, Wire::Bytes(mut bytes)) => {
                 while !bytes.is_empty() {
-                    push(self.scalar(varint(&mut bytes)?)?);
+                    push(self.scalar(varint::take(&mut bytes)?)?);
                 }
             }
             (_, Wire::Varint(value)) => push(self.scalar(value)?),

@@ -241,15 +241,7 @@ fn check_wire_type(field: &Field, wire_type: u64) -> Result<(), Error> {
 }
 
 fn varint(rest: &mut &[u8]) -> Result<u64, Error> {
-    let mut value = 0;
-    for (at, byte) in rest.iter().enumerate().take(10) {
-        value |= u64::from(byte & 0x7f) << (7 * at);
-        if *byte < 0x80 {
-            *rest = &rest[at + 1..];
-            return Ok(value);
-        }
-    }
-    Err(Error::Malformed)
+    crate::varint::take(rest).ok_or(Error::Malformed)
 }
 
 fn take<'a>(rest: &mut &'a [u8], len: usize) -> Result<&'a [u8], Error> {

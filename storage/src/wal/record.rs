@@ -11,7 +11,7 @@
 //! Castagnoli checksum of the data of *all* records up to and including this one. The first record of a segment repeats
 //! the checksum of the segment before.
 
-use forebay_proto::raftpb::Entry;
+use forebay_proto::{raftpb::Entry, varint};
 
 /// The size of the length before every record.
 pub(super) const LENGTH_BYTES: u64 = 8;
@@ -59,22 +59,16 @@ impl<'a> Record<'a> {
     ///
     /// Every etcd writes the three fields in this order, so no other order is accepted.
     pub(super) fn parse_prefix(bytes: &'a [u8]) -> Option<(Self, usize)> {
-        let mut cursor = Cursor { bytes, at: 0 };
-        cursor.expect(0x08)?;
-        let kind = RecordKind::from_varint(cursor.varint()?)?;
-        cursor.expect(0x10)?;
-        let crc = u32::try_from(cursor.varint()?).ok()?;
-        let data = match cursor.expect(0x1a) {
-            None => &[],
-            Some(()) => {
-                let len = usize::try_from(cursor.varint()?).ok()?;
-                let end = cursor.at.checked_add(len).filter(|end| *end <= bytes.len())?;
-                let data = &bytes[cursor.at..end];
-                cursor.at = end;
-                data
-            }
-        };
-        Some((Self { kind, crc, data }, cursor.at))
+        let mut rest = bytes.strip_prefix(&[0x08])?;
+        let kind = RecordKind::from_varint(varint::take(&mut rest)?)?;
+        rest = rest.strip_prefix(&[0x10])?;
+        let crc = u32::try_from(varint::take(&mut rest)?).ok()?;
+        let mut data = &[][..];
+        if let Some(mut field) = rest.strip_prefix(&[0x1a]) {
+            let len = usize::try_from(varint::take(&mut field)?).ok()?;
+            (data, rest) = field.split_at_checked(len)?;
+        }
+        Some((Self { kind, crc, data }, bytes.len() - rest.len()))
     }
 
     /// Returns true if the record's checksum continues `crc`, the checksum of all records before. A crc record adds no
@@ -86,31 +80,6 @@ impl<'a> Record<'a> {
     /// The checksum after this record, if it was `crc` before.
     pub(super) fn chain(&self, crc: u32) -> u32 {
         if self.kind == RecordKind::Crc { crc } else { crc32c::crc32c_append(crc, self.data) }
-    }
-}
-
-struct Cursor<'a> {
-    bytes: &'a [u8],
-    at: usize,
-}
-
-impl Cursor<'_> {
-    fn expect(&mut self, tag: u8) -> Option<()> {
-        let found = *self.bytes.get(self.at)?;
-        (found == tag).then(|| self.at += 1)
-    }
-
-    fn varint(&mut self) -> Option<u64> {
-        let mut value = 0u64;
-        for shift in (0..64).step_by(7) {
-            let byte = *self.bytes.get(self.at)?;
-            self.at += 1;
-            value |= u64::from(byte & 0x7f) << shift;
-            if byte < 0x80 {
-                return Some(value);
-            }
-        }
-        None
     }
 }
 
