@@ -3,6 +3,8 @@
 //! Frames that concern only the connection (settings, pings, its window, parts of header blocks) are handled here.
 
 mod keepalive;
+mod read;
+mod write;
 
 use std::{
     io,
@@ -12,8 +14,7 @@ use std::{
     time::Duration,
 };
 
-use bytes::{Buf as _, Bytes, BytesMut};
-use http::{HeaderMap, Request, StatusCode};
+use bytes::{Bytes, BytesMut};
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     task::coop,
@@ -22,11 +23,7 @@ use tokio::{
 
 use crate::{
     flood_guard::FloodGuard,
-    frame::{
-        self, ACK, CONTINUATION, DATA, END_HEADERS, END_STREAM, FrameHead, GOAWAY, HEADER, HEADERS, INITIAL_WINDOW,
-        PADDED, PAYLOAD_MAX, PING, PRIORITY, PUSH_PROMISE, RST_STREAM, Reason, SETTINGS, U31_MAX, WINDOW_UPDATE,
-        WITH_PRIORITY, setting,
-    },
+    frame::{FrameHead, HEADER, INITIAL_WINDOW, PAYLOAD_MAX, Reason, SETTINGS, setting},
     hpack::{Decoder, Encoder, HeaderFields},
     incoming_body::UnacknowledgedBytes,
     output::OutputBuffer,
@@ -34,10 +31,6 @@ use crate::{
 
 /// Number of bytes to read at once.
 const READ_BYTES: usize = 32 << 10;
-/// Data up to this length is copied, so that it does not keep the whole input buffer in memory.
-const COPIED_BYTES_MAX: usize = 4 << 10;
-/// Maximum payload that we send, if the peer accepts it.
-const SENT_MAX: usize = 64 << 10;
 
 /// After this number of bytes read and written, the connection lets other tasks run on its thread. It is about as much
 /// as one write. Without this limit, a peer that takes data as fast as we write it would occupy the thread.
@@ -45,17 +38,11 @@ const YIELD_BYTES: usize = 100 << 10;
 
 /// Output below this size waits briefly for more, because a system call costs as much as copying this number of bytes.
 const SMALL_WRITE: usize = 8 << 10;
-/// Maximum time between the first and the last frame of a header block.
-const HEADER_BLOCK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A fault that ends a connection: the error code and a text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ConnectionFault(pub(crate) Reason, pub(crate) &'static str);
 
-const MALFORMED: ConnectionFault = ConnectionFault(Reason::PROTOCOL_ERROR, "unexpected frame");
-const WRONG_SIZE: ConnectionFault = ConnectionFault(Reason::FRAME_SIZE_ERROR, "invalid frame size");
-const UNREADABLE: ConnectionFault = ConnectionFault(Reason::COMPRESSION_ERROR, "cannot decode the header block");
-const WRONG_SETTING: ConnectionFault = ConnectionFault(Reason::PROTOCOL_ERROR, "invalid SETTINGS value");
 /// The payload of [`Wire::ping`]. It differs from that of keepalive pings.
 const PING_PAYLOAD: [u8; 8] = *b"forebay!";
 
@@ -292,371 +279,4 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
     pub(crate) fn received_data_bytes(&self) -> usize {
         self.received_data_bytes
     }
-
-    /// The next event from the input; `None` if more must be read first.
-    pub(crate) fn next(&mut self) -> Result<Option<WireEvent>, ConnectionFault> {
-        while let Some(head) = FrameHead::read(&self.input) {
-            if head.len > PAYLOAD_MAX {
-                return Err(WRONG_SIZE);
-            }
-            if self.input.len() < HEADER + head.len {
-                break;
-            }
-            if let Some(flood_guard) = &mut self.flood_guard {
-                flood_guard.received(head, self.now)?;
-            }
-            let is_in_order = match &self.partial_block {
-                Some(partial_block) => head.kind == CONTINUATION && head.stream == partial_block.stream,
-                None => head.kind != CONTINUATION,
-            };
-            let has_begun = std::mem::replace(&mut self.has_settings, true);
-            if !is_in_order || !has_begun && (head.kind != SETTINGS || head.has(ACK)) {
-                return Err(MALFORMED);
-            }
-            self.input.advance(HEADER);
-            if let Some(event) = self.read_frame(head)? {
-                return Ok(Some(event));
-            }
-        }
-        Ok(None)
-    }
-
-    fn read_frame(&mut self, head: FrameHead) -> Result<Option<WireEvent>, ConnectionFault> {
-        let FrameHead { len, kind, stream, .. } = head;
-        let is_about_streams = matches!(kind, DATA | HEADERS | PRIORITY | RST_STREAM | CONTINUATION);
-        let is_about_all = matches!(kind, SETTINGS | PING | GOAWAY);
-        if is_about_streams && stream == 0 || is_about_all && stream != 0 {
-            return Err(MALFORMED);
-        }
-        Ok(match kind {
-            DATA => return self.read_data(head).map(Some),
-            HEADERS => return self.read_headers(head),
-            CONTINUATION => return self.read_continuation(head),
-            PUSH_PROMISE => return Err(MALFORMED),
-            SETTINGS => return self.read_settings(head),
-            PRIORITY => {
-                let payload = self.input.split_to(len);
-                match payload.first_chunk::<4>().filter(|_| len == 5) {
-                    None => Some(WireEvent::StreamError { stream, reason: Reason::FRAME_SIZE_ERROR }),
-                    Some(on) => self_dependency(stream, *on),
-                }
-            }
-            RST_STREAM => {
-                Some(WireEvent::Reset { stream, reason: Reason(u32::from_be_bytes(self.fixed_payload(head)?)) })
-            }
-            PING => {
-                let payload: [u8; 8] = self.fixed_payload(head)?;
-                match (head.has(ACK), payload) {
-                    (false, payload) => {
-                        self.write(PING, ACK, 0, &payload);
-                        None
-                    }
-                    (true, PING_PAYLOAD) => Some(WireEvent::Pong),
-                    (true, _) => None,
-                }
-            }
-            GOAWAY => {
-                let payload = self.input.split_to(len);
-                let last = u32::from_be_bytes(*payload.first_chunk().filter(|_| len >= 8).ok_or(WRONG_SIZE)?) & U31_MAX;
-                Some(WireEvent::GoAway { last })
-            }
-            WINDOW_UPDATE => {
-                let by = u32::from_be_bytes(self.fixed_payload(head)?) & U31_MAX;
-                match stream {
-                    0 if by == 0 => {
-                        return Err(ConnectionFault(Reason::PROTOCOL_ERROR, "WINDOW_UPDATE with an increment of 0"));
-                    }
-                    0 => {
-                        self.window += i64::from(by);
-                        if self.window > i64::from(U31_MAX) {
-                            return Err(ConnectionFault(Reason::FLOW_CONTROL_ERROR, "flow-control window overflow"));
-                        }
-                        Some(WireEvent::ConnectionWindowOpened)
-                    }
-                    _ if by == 0 => Some(WireEvent::StreamError { stream, reason: Reason::PROTOCOL_ERROR }),
-                    _ => Some(WireEvent::StreamWindowOpened { stream, by }),
-                }
-            }
-            _ => {
-                self.input.advance(len);
-                None
-            }
-        })
-    }
-
-    /// The payload of a frame type with a fixed length.
-    fn fixed_payload<const LEN: usize>(&mut self, head: FrameHead) -> Result<[u8; LEN], ConnectionFault> {
-        let payload = *self.input.first_chunk::<LEN>().filter(|_| head.len == LEN).ok_or(WRONG_SIZE)?;
-        self.input.advance(LEN);
-        Ok(payload)
-    }
-
-    fn read_data(&mut self, head: FrameHead) -> Result<WireEvent, ConnectionFault> {
-        self.receive_window -= head.len as i64;
-        self.received_data_bytes = self.received_data_bytes.saturating_add(head.len);
-        if self.receive_window < 0 {
-            return Err(ConnectionFault(Reason::FLOW_CONTROL_ERROR, "DATA frame exceeds the flow-control window"));
-        }
-        let len = self.unpad(head)?;
-        let data = match len {
-            0..=COPIED_BYTES_MAX => {
-                let data = Bytes::copy_from_slice(&self.input[..len]);
-                self.input.advance(len);
-                data
-            }
-            _ => self.input.split_to(len).freeze(),
-        };
-        self.skip_padding(head, len);
-        // Padding is not read by a stream, so count it here.
-        self.unacknowledged.add(head.len - len);
-        Ok(WireEvent::Data { stream: head.stream, data, len: head.len, is_last: head.has(END_STREAM) })
-    }
-
-    /// Takes the whole data of a stream, if it has arrived and comes next.
-    pub(crate) fn take_whole(&mut self, stream: u32) -> Result<Option<Bytes>, ConnectionFault> {
-        let is_stream_data = |head: &FrameHead| head.kind == DATA && head.stream == stream && !head.has(PADDED);
-        let Some(first) = FrameHead::read(&self.input).filter(|head| is_stream_data(head) && head.len <= PAYLOAD_MAX)
-        else {
-            return Ok(None);
-        };
-        let is_whole = first.has(END_STREAM) || {
-            // Some peers send the end of the stream in a separate, empty frame.
-            let second = self.input.get(HEADER + first.len..).and_then(FrameHead::read);
-            second.is_some_and(|head| is_stream_data(&head) && head.len == 0 && head.has(END_STREAM))
-        };
-        if !is_whole || self.input.len() < HEADER + first.len {
-            return Ok(None);
-        }
-        let Some(WireEvent::Data { data, is_last, .. }) = self.next()? else { return Ok(None) };
-        self.unacknowledged.add(data.len());
-        if !is_last {
-            self.next()?;
-        }
-        Ok(Some(data))
-    }
-
-    /// Reads the length of the padding. Returns the length of the payload without it.
-    fn unpad(&mut self, head: FrameHead) -> Result<usize, ConnectionFault> {
-        if !head.has(PADDED) {
-            return Ok(head.len);
-        }
-        let padding = usize::from(*self.input.first().filter(|_| head.len > 0).ok_or(WRONG_SIZE)?);
-        self.input.advance(1);
-        (head.len - 1)
-            .checked_sub(padding)
-            .ok_or(ConnectionFault(Reason::PROTOCOL_ERROR, "padding exceeds the frame payload"))
-    }
-
-    fn skip_padding(&mut self, head: FrameHead, len: usize) {
-        if head.has(PADDED) {
-            self.input.advance(head.len - 1 - len);
-        }
-    }
-
-    fn read_headers(&mut self, head: FrameHead) -> Result<Option<WireEvent>, ConnectionFault> {
-        let (stream, is_last) = (head.stream, head.has(END_STREAM));
-        // The length of the input after this frame.
-        let after = self.input.len() - head.len;
-        let mut len = self.unpad(head)?;
-        let mut broken = None;
-        if head.has(WITH_PRIORITY) {
-            let on = *self.input.first_chunk::<4>().filter(|_| len >= 5).ok_or(WRONG_SIZE)?;
-            broken = self_dependency(stream, on);
-            self.input.advance(5);
-            len -= 5;
-        }
-        if head.has(END_HEADERS) {
-            let mut fields = HeaderFields::new(self.options.max_header_bytes);
-            let read = self.decoder.decode(&self.input[..len], &mut fields);
-            self.input.advance(self.input.len() - after);
-            read.map_err(|_| UNREADABLE)?;
-            return Ok(broken.or(Some(WireEvent::Headers { stream, fields, is_last })));
-        }
-        self.partial_block = Some(PartialHeaderBlock {
-            stream,
-            is_last,
-            block: self.input[..len].to_vec(),
-            until: self.now + HEADER_BLOCK_TIMEOUT,
-        });
-        self.input.advance(self.input.len() - after);
-        Ok(None)
-    }
-
-    fn read_continuation(&mut self, head: FrameHead) -> Result<Option<WireEvent>, ConnectionFault> {
-        let mut partial_block = self.partial_block.take().ok_or(MALFORMED)?;
-        partial_block.block.extend_from_slice(&self.input.split_to(head.len));
-        if partial_block.block.len() > 2 * self.options.max_header_bytes {
-            return Err(ConnectionFault(Reason::ENHANCE_YOUR_CALM, "header block too large"));
-        }
-        if !head.has(END_HEADERS) {
-            self.partial_block = Some(partial_block);
-            return Ok(None);
-        }
-        let PartialHeaderBlock { stream, is_last, block, .. } = partial_block;
-        let mut fields = HeaderFields::new(self.options.max_header_bytes);
-        self.decoder.decode(&block, &mut fields).map_err(|_| UNREADABLE)?;
-        Ok(Some(WireEvent::Headers { stream, fields, is_last }))
-    }
-
-    fn read_settings(&mut self, head: FrameHead) -> Result<Option<WireEvent>, ConnectionFault> {
-        let payload = self.input.split_to(head.len);
-        if !head.len.is_multiple_of(6) || head.has(ACK) && head.len > 0 {
-            return Err(WRONG_SIZE);
-        }
-        if head.has(ACK) {
-            return Ok(None);
-        }
-        let before = self.peer.window;
-        for entry in payload.chunks_exact(6) {
-            let (name, value) = (
-                u16::from_be_bytes([entry[0], entry[1]]),
-                u32::from_be_bytes([entry[2], entry[3], entry[4], entry[5]]),
-            );
-            match name {
-                setting::HEADER_TABLE_SIZE => self.encoder.limit(value as usize),
-                setting::ENABLE_PUSH if value > 1 => return Err(WRONG_SETTING),
-                setting::MAX_CONCURRENT_STREAMS => self.peer.streams_max = value,
-                setting::INITIAL_WINDOW_SIZE if value > U31_MAX => {
-                    return Err(ConnectionFault(Reason::FLOW_CONTROL_ERROR, "flow-control window overflow"));
-                }
-                setting::INITIAL_WINDOW_SIZE => self.peer.window = value,
-                setting::MAX_FRAME_SIZE if !(16 << 10..1 << 24).contains(&value) => return Err(WRONG_SETTING),
-                setting::MAX_FRAME_SIZE => self.peer.payload_max = SENT_MAX.min(value as usize),
-                _ => {}
-            }
-        }
-        self.write(SETTINGS, ACK, 0, &[]);
-        Ok(Some(WireEvent::InitialWindowChanged { by: i64::from(self.peer.window) - i64::from(before) }))
-    }
-
-    /// Writes a short frame.
-    fn write(&mut self, kind: u8, flags: u8, stream: u32, payload: &[u8]) {
-        frame::write(self.output.buffer(), kind, flags, stream, payload);
-        self.count(FrameHead { len: payload.len(), kind, flags, stream });
-    }
-
-    fn count(&mut self, head: FrameHead) {
-        if let Some(flood_guard) = &mut self.flood_guard {
-            flood_guard.sent(head);
-        }
-    }
-
-    /// Resets a stream.
-    pub(crate) fn reset(&mut self, stream: u32, reason: Reason) {
-        self.write(RST_STREAM, 0, stream, &reason.0.to_be_bytes());
-    }
-
-    /// Lets the peer send more data on a stream, or on the connection if `stream` is 0.
-    pub(crate) fn open_window(&mut self, stream: u32, by: usize) {
-        if stream == 0 {
-            self.receive_window += by as i64;
-        }
-        if by > 0 {
-            self.write(
-                WINDOW_UPDATE,
-                0,
-                stream,
-                &u32::try_from(by).expect("a window increment fits in 32 bits").to_be_bytes(),
-            );
-        }
-    }
-
-    /// Number of bytes to read before the connection's window is opened.
-    fn connection_step(&self) -> usize {
-        self.options.connection_window as usize / 2
-    }
-
-    /// Number of bytes to read before a stream's window is opened.
-    pub(crate) fn stream_step(&self) -> usize {
-        self.options.stream_window as usize / 2
-    }
-
-    /// Opens the connection's window by the number of bytes read, if it is due.
-    pub(crate) fn open_windows(&mut self) {
-        loop {
-            // Unread data may hold so much of the window that the rest is less than a step.
-            let left = usize::try_from(self.receive_window).unwrap_or(0).max(1);
-            let Some(by) = self.unacknowledged.take(self.connection_step().min(left)) else { return };
-            self.open_window(0, by);
-        }
-    }
-
-    /// Sends a ping. The reply, an [`WireEvent::Pong`], arrives after the replies to everything that the peer has read
-    /// before.
-    pub(crate) fn ping(&mut self) {
-        self.write(PING, 0, 0, &PING_PAYLOAD);
-    }
-
-    /// Sends settings that change nothing. The peer must acknowledge them.
-    pub(crate) fn write_empty_settings(&mut self) {
-        self.write(SETTINGS, 0, 0, &[]);
-    }
-
-    /// Sends GOAWAY: no stream above `last` will be processed.
-    pub(crate) fn go_away(&mut self, last: u32, ConnectionFault(reason, text): ConnectionFault) {
-        let payload = [&last.to_be_bytes()[..], &reason.0.to_be_bytes(), text.as_bytes()].concat();
-        self.write(GOAWAY, 0, 0, &payload);
-    }
-
-    pub(crate) fn write_request(&mut self, stream: u32, request: &Request<()>, is_last: bool) {
-        let mut block = std::mem::take(&mut self.block);
-        self.encoder.request(request, &mut block);
-        self.write_block(stream, block, is_last);
-    }
-
-    pub(crate) fn write_response(&mut self, stream: u32, status: StatusCode, headers: &HeaderMap, is_last: bool) {
-        let mut block = std::mem::take(&mut self.block);
-        self.encoder.response(status, headers, &mut block);
-        self.write_block(stream, block, is_last);
-    }
-
-    pub(crate) fn write_trailers(&mut self, stream: u32, trailers: &HeaderMap) {
-        let mut block = std::mem::take(&mut self.block);
-        self.encoder.trailers(trailers, &mut block);
-        self.write_block(stream, block, true);
-    }
-
-    fn write_block(&mut self, stream: u32, mut block: Vec<u8>, is_last: bool) {
-        let mut rest = &block[..];
-        let (mut kind, mut flags) = (HEADERS, if is_last { END_STREAM } else { 0 });
-        loop {
-            let (payload, after) = rest.split_at(rest.len().min(self.peer.payload_max));
-            rest = after;
-            if rest.is_empty() {
-                self.write(kind, flags | END_HEADERS, stream, payload);
-                break;
-            }
-            self.write(kind, flags, stream, payload);
-            (kind, flags) = (CONTINUATION, 0);
-        }
-        block.clear();
-        block.shrink_to(256);
-        self.block = block;
-    }
-
-    /// Maximum length of data that can be written at once on a stream with this window.
-    pub(crate) fn room(&self, window: i64) -> usize {
-        let room = usize::try_from(window.min(self.window)).unwrap_or(0);
-        room.min(self.peer.payload_max)
-    }
-
-    /// Returns true if the connection's window is used up.
-    pub(crate) fn is_window_exhausted(&self) -> bool {
-        self.window <= 0
-    }
-
-    /// Writes data. Its length must be at most [`Wire::room`].
-    pub(crate) fn write_data(&mut self, stream: u32, data: Bytes, is_last: bool) {
-        let head = FrameHead { len: data.len(), kind: DATA, flags: if is_last { END_STREAM } else { 0 }, stream };
-        self.window -= data.len() as i64;
-        head.write(self.output.buffer());
-        self.output.push(data);
-        self.count(head);
-    }
-}
-
-/// A stream that depends on itself is an error.
-fn self_dependency(stream: u32, on: [u8; 4]) -> Option<WireEvent> {
-    let reason = Reason::PROTOCOL_ERROR;
-    (u32::from_be_bytes(on) & U31_MAX == stream).then_some(WireEvent::StreamError { stream, reason })
 }
