@@ -1,4 +1,4 @@
-//! A TCP proxy that simulates a slow or bad network. It needs no special permissions.
+//! A TCP proxy that simulates a slow, bad or cut network. It needs no special permissions.
 
 use std::{
     net::SocketAddr,
@@ -6,6 +6,7 @@ use std::{
     time::Duration,
 };
 
+use futures::future::join;
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
@@ -14,7 +15,7 @@ use tokio::{
         tcp::{OwnedReadHalf, OwnedWriteHalf},
     },
     sync::{mpsc, watch},
-    task::JoinHandle,
+    task::JoinSet,
     time::{Instant, sleep_until},
 };
 
@@ -37,6 +38,7 @@ pub struct SharedFaults {
     faults: Arc<Mutex<(NetworkFaults, StdRng)>>,
     /// Counts how often all connections were reset.
     resets: watch::Sender<u64>,
+    is_paused: watch::Sender<bool>,
 }
 
 /// Minimum time before a lost packet is sent again, as in Linux.
@@ -48,12 +50,18 @@ impl SharedFaults {
         SharedFaults {
             faults: Arc::new(Mutex::new((faults, StdRng::seed_from_u64(seed)))),
             resets: watch::Sender::new(0),
+            is_paused: watch::Sender::new(false),
         }
     }
 
     /// Changes the faults.
     pub fn set(&self, faults: NetworkFaults) {
         self.lock().0 = faults;
+    }
+
+    /// Cuts or restores the network without closing connections. Data that arrives meanwhile is forwarded afterwards.
+    pub fn set_paused(&self, is_paused: bool) {
+        self.is_paused.send_replace(is_paused);
     }
 
     /// Resets all connections.
@@ -77,12 +85,12 @@ impl SharedFaults {
     }
 }
 
-/// A proxy to another address. It ends when the value is dropped.
+/// A proxy to another address. Dropping it closes its listener and its connections.
 #[derive(Debug)]
 pub struct FaultyProxy {
     /// The address where the proxy listens.
     pub address: SocketAddr,
-    accept_task: JoinHandle<()>,
+    _accept_task: JoinSet<()>,
 }
 
 impl FaultyProxy {
@@ -92,35 +100,32 @@ impl FaultyProxy {
         listener.set_nonblocking(true)?;
         let address = listener.local_addr()?;
         let listener = TcpListener::from_std(listener)?;
-        let accept_task = tokio::spawn(async move {
+        let mut accept_task = JoinSet::new();
+        accept_task.spawn(async move {
+            let mut connections = JoinSet::new();
             while let Ok((near, _)) = listener.accept().await {
-                let faults = faults.clone();
-                tokio::spawn(async move {
-                    // If the connection fails, the client's connection is closed too.
-                    let Ok(far) = TcpStream::connect(far).await else { return };
-                    let mut resets = faults.resets.subscribe();
-                    let ((from_near, to_near), (from_far, to_far)) = (near.into_split(), far.into_split());
-                    let back = tokio::spawn(forward(from_far, to_near, faults.clone()));
-                    let there = tokio::spawn(forward(from_near, to_far, faults.clone()));
-                    // This closes both connections. A side with unsent data sees a reset.
-                    let _ = resets.changed().await;
-                    back.abort();
-                    there.abort();
-                });
+                connections.spawn(connect(near, far, faults.clone()));
             }
         });
-        Ok(FaultyProxy { address, accept_task })
+        Ok(FaultyProxy { address, _accept_task: accept_task })
     }
 }
 
-impl Drop for FaultyProxy {
-    fn drop(&mut self) {
-        self.accept_task.abort();
+/// Forwards a connection until both sides have closed it, or until it is reset.
+async fn connect(near: TcpStream, far: SocketAddr, faults: SharedFaults) {
+    // If the connection fails, the client's connection is closed too.
+    let Ok(far) = TcpStream::connect(far).await else { return };
+    let mut resets = faults.resets.subscribe();
+    let ((from_near, to_near), (from_far, to_far)) = (near.into_split(), far.into_split());
+    tokio::select! {
+        _ = join(forward(from_far, to_near, &faults), forward(from_near, to_far, &faults)) => {}
+        // This closes both connections. A side with unsent data sees a reset.
+        _ = resets.changed() => {}
     }
 }
 
 /// Forwards bytes in one direction. The data is unchanged, only its timing changes.
-async fn forward(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, faults: SharedFaults) {
+async fn forward(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, faults: &SharedFaults) {
     let (send, mut in_flight) = mpsc::channel::<(Instant, Vec<u8>)>(1024);
     let write = async move {
         while let Some((due, bytes)) = in_flight.recv().await {
@@ -133,12 +138,12 @@ async fn forward(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, faults: Shared
     let read = async move {
         let (mut buffer, mut last) = (vec![0; 64 << 10], Instant::now());
         while let Ok(count @ 1..) = from.read(&mut buffer).await {
+            let _ = faults.is_paused.subscribe().wait_for(|is_paused| !is_paused).await;
             last = faults.arrival(last, count);
             if send.send((last, buffer[..count].to_vec())).await.is_err() {
                 return;
             }
         }
     };
-    // Both run in one task, so that aborting this task ends both.
     tokio::join!(write, read);
 }

@@ -34,7 +34,6 @@
 //! **Invariant:** this crate depends only on `forebay-proto`, on processes, and on the checker of `forebay-loadtest`.
 //! It shares no code with the tested crates, so a test cannot have the same mistake as the code that it tests.
 
-pub mod pausable_proxy;
 pub mod peers;
 mod process;
 pub mod target;

@@ -11,9 +11,9 @@ use std::{
 use anyhow::{Context as _, ensure};
 use forebay_conformance::{
     cluster::{Cluster, SLOW_ELECTIONS},
+    faulty_proxy::{FaultyProxy, NetworkFaults, SharedFaults},
     gateways::Gateway,
     http::Call,
-    pausable_proxy::PausableProxy,
     peers::{self, Release},
     session,
     target::{Target, TargetKind, require},
@@ -196,8 +196,9 @@ async fn g3_a_gateway_that_was_paused_or_cut_off_answers_nothing_old() -> anyhow
     within(async {
         let target = Target::start(ETCD, &[]).await?;
         let direct = session::connect(&target).await?;
-        let proxy = PausableProxy::to(target.client).await?;
-        let gateway = Gateway::start(std::slice::from_ref(&proxy.url), &[]).await?;
+        let network = SharedFaults::new(NetworkFaults::default(), 0);
+        let proxy = FaultyProxy::to(target.client, network.clone())?;
+        let gateway = Gateway::start(&[format!("http://{}", proxy.address)], &[]).await?;
         let through = gateway.channel();
         let ask = async |serializable| {
             let request = pb::RangeRequest { serializable, ..get("k") };
@@ -219,7 +220,7 @@ async fn g3_a_gateway_that_was_paused_or_cut_off_answers_nothing_old() -> anyhow
                     && read.header.is_some_and(|header| header.revision >= paused)
             );
 
-            proxy.set_paused(true);
+            network.set_paused(true);
             put_key(&direct, "k", format!("cut {round}")).await?;
             // Wait longer than the maximum time by which a serializable read may be stale.
             sleep(Duration::from_millis(1200)).await;
@@ -229,7 +230,7 @@ async fn g3_a_gateway_that_was_paused_or_cut_off_answers_nothing_old() -> anyhow
                     ensure!(read == format!("cut {round}"), "read {read:?}, serializable: {serializable}");
                 }
             }
-            proxy.set_paused(false);
+            network.set_paused(false);
             let begun = Instant::now();
             while !matches!(ask(false).await, Ok(Ok(read)) if value(read.get_ref()) == format!("cut {round}")) {
                 ensure!(begun.elapsed() < LIMIT, "it does not come back");
@@ -396,9 +397,9 @@ async fn g7_a_lease_ends_with_the_client_that_kept_it_through_a_gateway() -> any
         let mut direct = LeaseClient::new(session::connect(&target).await?);
         let gateway = Gateway::start(&[target.url()], &[]).await?;
         direct.lease_grant(pb::LeaseGrantRequest { id: 7, ttl: TTL }).await?;
-        let proxy = PausableProxy::to(gateway.client).await?;
+        let proxy = FaultyProxy::to(gateway.client, SharedFaults::new(NetworkFaults::default(), 0))?;
         let client = tokio::spawn({
-            let connection = Channel::from_shared(proxy.url.clone())?.connect_lazy();
+            let connection = Channel::from_shared(format!("http://{}", proxy.address))?.connect_lazy();
             async move {
                 let mut client = LeaseClient::new(connection);
                 let renewals = stream::unfold((), |()| async {
