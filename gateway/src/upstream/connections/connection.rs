@@ -1,12 +1,18 @@
 //! One HTTP/2 connection to an endpoint.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicBool, AtomicUsize, Ordering},
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicUsize, Ordering},
+    },
+    time::Duration,
 };
 
 use forebay_http2::client::{self, ClientSettings, Sender};
-use tokio::sync::watch;
+use tokio::{
+    sync::{Notify, watch},
+    time,
+};
 
 use super::host::UpstreamHost;
 use crate::upstream::{
@@ -23,6 +29,8 @@ const HEADER_BYTES_MAX: u32 = 64 << 10;
 /// Maximum number of reserved streams on one connection, even if the endpoint allows more. A connection is one task, so
 /// more connections use more cores.
 const RESERVED_MAX: usize = 1000;
+/// How long a connection that must close waits for its finite calls. A member that stops waits seven seconds for them.
+const CLOSE_WAIT_MAX: Duration = Duration::from_secs(10);
 /// The future that drives the connection's socket.
 pub(crate) type ConnectionDriver = client::Connection<Box<dyn Io>>;
 
@@ -36,6 +44,9 @@ pub(crate) struct Connection {
     has_served: AtomicBool,
     retired: watch::Sender<bool>,
     must_move_client_streams: watch::Sender<bool>,
+    must_close: Notify,
+    /// Each call that ends by itself, such as a snapshot, holds a receiver.
+    finite_calls: watch::Sender<()>,
 }
 
 impl Connection {
@@ -63,6 +74,8 @@ impl Connection {
             has_served: AtomicBool::new(false),
             retired: watch::Sender::new(false),
             must_move_client_streams: watch::Sender::new(false),
+            must_close: Notify::new(),
+            finite_calls: watch::Sender::new(()),
         };
         (Arc::new(connection), driver)
     }
@@ -92,6 +105,18 @@ impl Connection {
     /// Waits until the streams of clients must move.
     pub(crate) async fn client_streams_moved(&self) {
         let _ = self.must_move_client_streams.subscribe().wait_for(|must_move| *must_move).await;
+    }
+
+    /// Closes a retired connection as soon as its finite calls have ended. They cannot continue at another member.
+    pub(crate) fn close_after_finite_calls(&self) {
+        self.must_close.notify_one();
+    }
+
+    /// Waits until the connection is to be closed, with all calls that are still open.
+    pub(crate) async fn due_to_close(&self) {
+        self.must_close.notified().await;
+        self.move_client_streams();
+        let _ = time::timeout(CLOSE_WAIT_MAX, self.finite_calls.closed()).await;
     }
 
     /// Records any response, also to a probe or a leader check.
@@ -127,7 +152,10 @@ impl Connection {
 ///
 /// Some calls last for as long as their clients like. Without reserved streams, they would take every stream that the
 /// endpoint allows, and short calls would wait behind them.
-pub(crate) struct StreamPermit(Arc<Connection>);
+pub(crate) struct StreamPermit {
+    connection: Arc<Connection>,
+    finite_call: Option<watch::Receiver<()>>,
+}
 
 impl StreamPermit {
     /// Reserves a stream, if one is free.
@@ -135,15 +163,20 @@ impl StreamPermit {
         let max = connection.reserved_max();
         let one_more = |reserved: usize| (reserved < max).then_some(reserved + 1);
         connection.reserved.fetch_update(Ordering::AcqRel, Ordering::Relaxed, one_more).ok()?;
-        Some(StreamPermit(Arc::clone(connection)))
+        Some(StreamPermit { connection: Arc::clone(connection), finite_call: None })
+    }
+
+    /// Records that the call ends by itself, so that the connection waits for it before it closes.
+    pub(crate) fn mark_finite(&mut self) {
+        self.finite_call = Some(self.connection.finite_calls.subscribe());
     }
 }
 
 impl Drop for StreamPermit {
     fn drop(&mut self) {
-        let before = self.0.reserved.fetch_sub(1, Ordering::AcqRel);
-        if before >= self.0.reserved_max() {
-            self.0.endpoint.changed();
+        let before = self.connection.reserved.fetch_sub(1, Ordering::AcqRel);
+        if before >= self.connection.reserved_max() {
+            self.connection.endpoint.changed();
         }
     }
 }

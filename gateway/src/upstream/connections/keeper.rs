@@ -95,12 +95,13 @@ pub(crate) async fn keep_connected(
                 continue;
             }
             LifecycleAction::Abandon(id, phase) => {
-                if let Some(ConnectionHandle { task, connection }) = handles.remove(&id) {
+                let Some(ConnectionHandle { task, connection }) = handles.remove(&id) else { continue };
+                if let (ConnectionPhase::Draining(_), Some(connection)) = (phase, &connection) {
+                    connection.close_after_finite_calls();
+                } else {
                     task.abort();
-                    if !matches!(phase, ConnectionPhase::Draining(_)) {
-                        let streams_max = connection.map(|connection| connection.sender.streams_max());
-                        endpoint.record_connect_error(ConnectError::timed_out(phase, streams_max));
-                    }
+                    let streams_max = connection.map(|connection| connection.sender.streams_max());
+                    endpoint.record_connect_error(ConnectError::timed_out(phase, streams_max));
                 }
                 continue;
             }
@@ -200,6 +201,7 @@ impl ConnectionTask {
                 tokio::select! {
                     () = self.serve(&connection, driving) => {}
                     () = connection.host.gone.notified() => {}
+                    () = connection.due_to_close() => {}
                     () = watch_over(&connection) => {}
                 }
                 connection.retire();

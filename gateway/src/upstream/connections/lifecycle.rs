@@ -66,7 +66,8 @@ pub(crate) enum ConnectionPhase {
 pub(crate) enum LifecycleAction {
     /// Begin an attempt to connect.
     Open(ConnectionId),
-    /// Close a connection and all its calls. The state machine has already removed it. The phase is its last one.
+    /// Give up an attempt, or close a draining connection. The state machine has already removed it. The phase is its
+    /// last one.
     Abandon(ConnectionId, ConnectionPhase),
     /// Send no new calls on a connection.
     Retire(ConnectionId),
@@ -299,7 +300,7 @@ impl ConnectionLifecycle {
     /// Finds a draining connection of an endpoint that is about to stop.
     ///
     /// Such an endpoint takes no more calls on its connections, and refuses new connections. A member that is told to
-    /// stop waits for its open streams. Closing the connection lets these streams continue at another member.
+    /// stop waits for its open streams. Closing the connection lets watches and locks continue at another member.
     fn draining_at_stopping_endpoint(&self) -> Option<&TrackedConnection> {
         let is_there =
             |connection: &TrackedConnection| connection.phase == ConnectionPhase::Ready(ConnectionPurpose::Regular);

@@ -60,13 +60,16 @@ impl ExchangeError {
 /// body sends the rest. A reserved stream is held until both are complete.
 pub(crate) async fn exchange(
     connection: &Arc<Connection>,
-    permit: Option<StreamPermit>,
+    mut permit: Option<StreamPermit>,
     method: &Method,
     head: &request::Parts,
     deadline: Option<Instant>,
     mut upload: Upload,
 ) -> Result<Box<Response>, (ExchangeError, Upload)> {
     let began = Instant::now();
+    if let Some(permit) = permit.as_mut().filter(|_| !method.is_open_ended()) {
+        permit.mark_finite();
+    }
     let head = outbound(head, &connection.endpoint.address, deadline);
     let metrics = &connection.endpoint.metrics;
     let (pieces, body) = match upload.take_whole() {
