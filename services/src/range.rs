@@ -4,32 +4,29 @@
 //! length is known before any of it is written. So it is written piece by piece as the client reads. What waits in
 //! memory is a pointer for each key; the records belong to the keyspace.
 
+mod evaluation;
+
 use std::{
     pin::Pin,
-    sync::LazyLock,
     task::{Context, Poll},
     time::Duration,
 };
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use forebay_keyspace::{
-    Reader, RecordForm, Version, check,
+    Reader, RecordForm, Version,
     cold::{ColdValues, ReadError, ValueError},
     eval::{RangeChunk, RangeResult, Response as _},
 };
 use forebay_proto::{
     Error,
-    etcdserverpb::{
-        RangeRequest, RangeResponse, ResponseHeader,
-        range_request::{SortOrder, SortTarget},
-    },
+    etcdserverpb::{RangeResponse, ResponseHeader},
 };
 use futures::{FutureExt as _, ready, stream};
 use http::HeaderMap;
 use http_body::Frame;
 use http_body_util::{BodyStream, StreamBody};
 use prost::Message as _;
-use tokio::{sync::Semaphore, task::JoinError};
 use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
 
@@ -38,6 +35,7 @@ use forebay_edge::{
     listener::{MemoryExhausted, MemoryPermit, RequestMemory},
 };
 
+pub use self::evaluation::{blocking_keys, evaluate_blocking};
 use crate::disk_threads::{self, DiskWork};
 
 /// The field of `RangeResponse` that holds the keys.
@@ -47,42 +45,6 @@ const MESSAGE_MAX: usize = i32::MAX as usize;
 /// The size of a piece, without its last record. A large value saves system calls. A small value limits the memory that
 /// a slow client occupies.
 const PIECE_BYTES: usize = 128 << 10;
-/// A range of at most this many keys is read on the thread of its request. A larger one would delay other requests on
-/// that thread, so it is read on a thread for blocking work.
-const INLINE_KEYS: i64 = 10_000;
-
-/// Returns true if a range can be evaluated on the thread of its request. `count` evaluates a request that only counts;
-/// it returns `None` if the request cannot be evaluated.
-pub fn is_quick(request: &RangeRequest, count: impl FnOnce(&RangeRequest) -> Option<i64>) -> bool {
-    // Other orders apply to all keys of the range, before the limit.
-    let is_by_key = request.sort_target() == SortTarget::Key || request.sort_order() == SortOrder::None;
-    let by_limit = (1..=INLINE_KEYS).contains(&request.limit) && !check::has_revision_filters(request) && is_by_key;
-    request.range_end.is_empty() || by_limit && request.revision == 0 || {
-        let counting = RangeRequest { count_only: true, revision: 0, limit: 0, ..request.clone() };
-        count(&counting).is_some_and(|count| count <= INLINE_KEYS)
-    }
-}
-
-/// Evaluates a range that is not quick, on a thread for blocking work.
-///
-/// At most half of the processors do this work at a time. So small requests are still served while many clients read
-/// large ranges, and few results wait in memory.
-pub async fn evaluate_blocking<T: Send + 'static>(
-    evaluate: impl FnOnce() -> T + Send + 'static,
-) -> Result<T, JoinError> {
-    static EVALUATIONS: LazyLock<Semaphore> = LazyLock::new(|| {
-        let processors = std::thread::available_parallelism().map_or(1, usize::from);
-        Semaphore::new((processors / 2).max(1))
-    });
-    let permit = EVALUATIONS.acquire().await.expect("the semaphore is never closed");
-    tokio::task::spawn_blocking(move || {
-        // The permit is held until the evaluation ends, even if the client has gone away.
-        let _permit = permit;
-        evaluate()
-    })
-    .await
-}
-
 /// A result of at most this size is loaded as a whole, and its values stay in memory for the next reader. A larger one
 /// is loaded piece by piece while it is sent.
 const LOADED_BYTES_MAX: usize = 64 << 10;
@@ -102,7 +64,8 @@ pub async fn load_at_once(reader: &Reader, mut result: RangeResult) -> Result<Ra
         Ok(result)
     };
     match is_unsorted {
-        true => evaluate_blocking(load).await.map_err(|_| Error::Stopped)?,
+        // Values take far more memory than keys, so this counts as the largest range.
+        true => evaluate_blocking(u64::MAX, load).await.map_err(|_| Error::Stopped)?,
         false => disk_threads::spawn(load).await.map_err(|_| Error::Stopped)?,
     }
 }
@@ -371,6 +334,8 @@ mod tests {
     use forebay_proto::etcdserverpb::RangeStreamResponse;
     use http_body_util::BodyExt as _;
 
+    use forebay_proto::etcdserverpb::RangeRequest;
+
     use super::*;
 
     const BASE: ResponseHeader = ResponseHeader { cluster_id: 1, member_id: 2, raft_term: 3, revision: 0 };
@@ -560,40 +525,5 @@ mod tests {
                 "{request:?}"
             );
         }
-    }
-
-    #[tokio::test]
-    async fn large_evaluations_hold_their_permit_even_if_the_caller_is_cancelled() {
-        use std::sync::{
-            Arc,
-            atomic::{AtomicUsize, Ordering::SeqCst},
-        };
-        let processors = std::thread::available_parallelism().map_or(1, usize::from);
-        let (now, most) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
-        let work = |_| {
-            let (now, most) = (now.clone(), most.clone());
-            tokio::spawn(evaluate_blocking(move || {
-                most.fetch_max(now.fetch_add(1, SeqCst) + 1, SeqCst);
-                std::thread::sleep(std::time::Duration::from_millis(5));
-                now.fetch_sub(1, SeqCst);
-            }))
-        };
-        let (gone, staying): (Vec<_>, Vec<_>) = ((0..4 * processors).map(work).collect(), (0..4).map(work).collect());
-        tokio::task::yield_now().await;
-        gone.iter().for_each(tokio::task::JoinHandle::abort);
-        for stays in staying {
-            stays.await.unwrap().unwrap();
-        }
-        assert!((1..=(processors / 2).max(1)).contains(&most.load(SeqCst)), "{most:?} at once");
-    }
-
-    #[test]
-    fn a_range_is_quick_if_few_keys_are_looked_at() {
-        let count = |keys| move |_: &RangeRequest| Some(keys);
-        assert!(is_quick(&RangeRequest { key: "a".into(), ..Default::default() }, |_| unreachable!("one key")));
-        assert!(is_quick(&RangeRequest { limit: 500, ..everything() }, count(1 << 20)));
-        assert!(!is_quick(&RangeRequest { limit: 500, min_mod_revision: 7, ..everything() }, count(1 << 20)));
-        assert!(is_quick(&everything(), count(INLINE_KEYS)) && !is_quick(&everything(), count(INLINE_KEYS + 1)));
-        assert!(!is_quick(&everything(), |_| None));
     }
 }

@@ -115,12 +115,12 @@ pub(super) async fn range(
         Err(NotServable::Unavailable(status)) => return Err(CallFailure::Refused(status)),
     }
     let count = |counting: &RangeRequest| serving.reader.range(counting).ok().map(|counted| counted.count);
-    let result = if range::is_quick(&request, count) {
-        form.evaluate(&serving.reader, &request)
-    } else {
+    let result = if let Some(keys) = range::blocking_keys(&request, count) {
         let (reader, request) = (serving.reader.clone(), request.clone());
-        let evaluated = range::evaluate_blocking(move || form.evaluate(&reader, &request)).boxed().await;
+        let evaluated = range::evaluate_blocking(keys, move || form.evaluate(&reader, &request)).boxed().await;
         evaluated.map_err(|error| CallFailure::Broken(error.into()))?
+    } else {
+        form.evaluate(&serving.reader, &request)
     };
     if !state.is_serving(&serving) {
         return Ok(ReadOutcome::Pass(call, MirrorOutcome::Absent));

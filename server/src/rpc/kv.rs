@@ -44,11 +44,11 @@ pub(super) async fn range(member: &Member, request: Request) -> Result<Response,
     member.auth().authorize(&caller, |rights| rights.range(&range))?;
     let range = Arc::new(range);
     let span = trace::part("range");
-    let result = if is_quick(member, &range) {
-        measure(member, &range)?
-    } else {
+    let result = if let Some(keys) = blocking_keys(member, &range) {
         let (member, range) = (member.clone(), range.clone());
-        range::evaluate_blocking(move || measure(&member, &range)).await.map_err(task_failed)??
+        range::evaluate_blocking(keys, move || measure(&member, &range)).await.map_err(task_failed)??
+    } else {
+        measure(member, &range)?
     };
     drop(span);
     let result = range::load_at_once(member.reader(), result).await?;
@@ -65,8 +65,8 @@ pub(super) async fn range(member: &Member, request: Request) -> Result<Response,
     Ok(range::respond(result, &header, &memory))
 }
 
-fn is_quick(member: &Member, range: &RangeRequest) -> bool {
-    range::is_quick(range, |counting| Some(evaluate(member, counting).ok()?.count))
+fn blocking_keys(member: &Member, range: &RangeRequest) -> Option<u64> {
+    range::blocking_keys(range, |counting| Some(evaluate(member, counting).ok()?.count))
 }
 
 fn evaluate(member: &Member, range: &RangeRequest) -> Result<RangeResult, Error> {
@@ -123,7 +123,10 @@ where
         // The size includes all values of the ranges. Which values remain is known only after sorting.
         member.memory().check_response(result.encoded_len(&header)).map_err(|error| effect.status(error))?;
         let load = move || result.load().map(|()| result);
-        result = range::evaluate_blocking(load).await.map_err(task_failed)?.map_err(|error| effect.status(error))?;
+        result = range::evaluate_blocking(u64::MAX, load)
+            .await
+            .map_err(task_failed)?
+            .map_err(|error| effect.status(error))?;
     }
     let len = result.encoded_len(&header);
     range::check_len(len)?;
@@ -301,7 +304,7 @@ async fn read_values_first(member: &Member, caller: &Caller, txn: &TxnRequest) -
     }
     let (reader, owned) = (member.reader().clone(), txn.clone());
     let dry_run = move || reader.evaluate_loading(|snapshot| eval::dry_run(snapshot, &owned));
-    match off_thread(member, txn, true, dry_run).await? {
+    match off_thread(member, txn, None, dry_run).await? {
         Err(ReadError::Value(error)) => Err(range::value_error_status(error)),
         // Only apply decides about the request, because the state may change until then.
         Ok(()) | Err(ReadError::Refused(_)) => Ok(()),
@@ -309,14 +312,15 @@ async fn read_values_first(member: &Member, caller: &Caller, txn: &TxnRequest) -
 }
 
 /// Runs the evaluation of a txn on another thread, because its parts together may take long even if each is quick.
+/// `keys` is the result of [`blocking_keys`] for its ranges.
 async fn off_thread<T: Send + 'static>(
     member: &Member,
     txn: &TxnRequest,
-    are_ranges_quick: bool,
+    keys: Option<u64>,
     evaluate: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, Status> {
-    let evaluated = if !are_ranges_quick || eval::compares_value_ranges(txn) {
-        range::evaluate_blocking(evaluate).await
+    let evaluated = if keys.is_some() || eval::compares_value_ranges(txn) {
+        range::evaluate_blocking(keys.unwrap_or(0), evaluate).await
     } else if member.reader().has_cold_values() && eval::depends_on_values(txn) {
         disk_threads::spawn(evaluate).await
     } else {
@@ -339,8 +343,10 @@ async fn read(member: &Member, parts: &Parts, txn: TxnRequest, deadline: Deadlin
         OperationCounts::txn(&shared_txn, &result).count(&shared_member.metrics().apply);
         Ok(result)
     };
-    let are_ranges_quick = eval::ranges(&txn).all(|range| is_quick(member, range));
-    let result = off_thread(member, &txn, are_ranges_quick, evaluate).await?.map_err(range::read_error_status)?;
+    let keys = eval::ranges(&txn).find_map(|range| blocking_keys(member, range));
+    // Counting all ranges would take long, so a txn with several counts as the largest range.
+    let keys = keys.map(|keys| if eval::ranges(&txn).nth(1).is_some() { u64::MAX } else { keys });
+    let result = off_thread(member, &txn, keys, evaluate).await?.map_err(range::read_error_status)?;
     member.auth().confirm(&caller)?;
     let size = result.encoded_len(&member.header_at(result.revision()));
     read.end("read-only txn ", &describe::Txn(&txn), &format_args!("size:{size}"));

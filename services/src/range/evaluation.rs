@@ -1,0 +1,115 @@
+//! Decides on which thread a range is evaluated, and how many large ones are evaluated at a time.
+
+use std::sync::LazyLock;
+
+use forebay_keyspace::check;
+use forebay_proto::etcdserverpb::{
+    RangeRequest,
+    range_request::{SortOrder, SortTarget},
+};
+use tokio::{sync::Semaphore, task::JoinError};
+
+/// A range of at most this many keys is read on the thread of its request. A larger one would delay other requests on
+/// that thread, so it is read on a thread for blocking work.
+const INLINE_KEYS: i64 = 10_000;
+/// The number of keys that all evaluations together collect at a time. Their results count against the memory limit
+/// only afterwards. Two lists may always run together, so that the longest does not hold up all others.
+const KEYS_AT_ONCE: u32 = 1_000_000;
+
+/// Returns `None` if a range can be evaluated on the thread of its request, and otherwise about how many keys its
+/// evaluation collects. `count` evaluates a request that only counts; it returns `None` if that fails.
+pub fn blocking_keys(request: &RangeRequest, count: impl FnOnce(&RangeRequest) -> Option<i64>) -> Option<u64> {
+    // Other orders apply to all keys of the range, before the limit.
+    let is_by_key = request.sort_target() == SortTarget::Key || request.sort_order() == SortOrder::None;
+    let limit = Some(request.limit).filter(|&limit| limit > 0 && is_by_key && !check::has_revision_filters(request));
+    if request.range_end.is_empty() || request.revision == 0 && limit.is_some_and(|limit| limit <= INLINE_KEYS) {
+        return None;
+    }
+    let counting = RangeRequest { count_only: true, revision: 0, limit: 0, ..request.clone() };
+    let keys = count(&counting).unwrap_or(i64::MAX);
+    let collected = if request.count_only { 0 } else { keys.min(limit.unwrap_or(keys)) };
+    (keys > INLINE_KEYS).then_some(collected.unsigned_abs())
+}
+
+/// Evaluates a range that collects about `keys` keys, on a thread for blocking work.
+///
+/// At most half of the processors do this work at a time, so that small requests are still served while many clients
+/// read large ranges. Fewer do if the ranges are very large, so that the memory does not grow with the processors.
+pub async fn evaluate_blocking<T: Send + 'static>(
+    keys: u64,
+    evaluate: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, JoinError> {
+    static KEYS: Semaphore = Semaphore::const_new(KEYS_AT_ONCE as usize);
+    static PROCESSORS: LazyLock<usize> = LazyLock::new(|| std::thread::available_parallelism().map_or(1, usize::from));
+    let permit = KEYS.acquire_many(share(keys, *PROCESSORS)).await.expect("the semaphore is never closed");
+    tokio::task::spawn_blocking(move || {
+        // The permit is held until the evaluation ends, even if the client has gone away.
+        let _permit = permit;
+        evaluate()
+    })
+    .await
+}
+
+/// Returns the part of [`KEYS_AT_ONCE`] that one evaluation takes.
+fn share(keys: u64, processors: usize) -> u32 {
+    let threads = (processors / 2).max(1) as u32;
+    (keys.min(u64::from(KEYS_AT_ONCE / 2)) as u32).max(KEYS_AT_ONCE / threads)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering::SeqCst},
+    };
+
+    use super::*;
+
+    fn everything() -> RangeRequest {
+        RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() }
+    }
+
+    #[tokio::test]
+    async fn large_evaluations_hold_their_permit_even_if_the_caller_is_cancelled() {
+        let processors = std::thread::available_parallelism().map_or(1, usize::from);
+        let (now, most) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
+        let work = |_| {
+            let (now, most) = (now.clone(), most.clone());
+            tokio::spawn(evaluate_blocking(0, move || {
+                most.fetch_max(now.fetch_add(1, SeqCst) + 1, SeqCst);
+                std::thread::sleep(std::time::Duration::from_millis(5));
+                now.fetch_sub(1, SeqCst);
+            }))
+        };
+        let (gone, staying): (Vec<_>, Vec<_>) = ((0..4 * processors).map(work).collect(), (0..4).map(work).collect());
+        tokio::task::yield_now().await;
+        gone.iter().for_each(tokio::task::JoinHandle::abort);
+        for stays in staying {
+            stays.await.unwrap().unwrap();
+        }
+        assert!((1..=(processors / 2).max(1)).contains(&most.load(SeqCst)), "{most:?} at once");
+    }
+
+    #[test]
+    fn more_processors_evaluate_more_ranges_at_a_time_but_not_more_keys() {
+        let at_once = |keys| [1, 2, 8, 64].map(|processors| KEYS_AT_ONCE / share(keys, processors));
+        assert_eq!(at_once(500), [1, 1, 4, 32]);
+        assert_eq!(at_once(100_000), [1, 1, 4, 10]);
+        assert_eq!(at_once(u64::MAX), [1, 1, 2, 2]);
+    }
+
+    #[test]
+    fn a_range_is_quick_if_few_keys_are_looked_at() {
+        let of = |request: RangeRequest, keys| blocking_keys(&request, |_| keys);
+        let one_key = RangeRequest { key: "a".into(), ..Default::default() };
+        assert_eq!(blocking_keys(&one_key, |_| unreachable!("one key")), None);
+        let (page, many) = (RangeRequest { limit: 500, ..everything() }, Some(1 << 20));
+        assert_eq!(of(page.clone(), many), None);
+        assert_eq!(of(RangeRequest { revision: 7, ..page.clone() }, many), Some(500));
+        assert_eq!(of(RangeRequest { min_mod_revision: 7, ..page }, many), Some(1 << 20));
+        assert_eq!(of(RangeRequest { count_only: true, ..everything() }, many), Some(0));
+        assert_eq!(of(everything(), Some(INLINE_KEYS)), None);
+        assert_eq!(of(everything(), Some(INLINE_KEYS + 1)), Some(10_001));
+        assert!(of(everything(), None).is_some());
+    }
+}
