@@ -365,6 +365,7 @@ fn notify_end(ended: &anyhow::Result<RoleExit>) {
 ///
 /// Without a quorum, that can take long. The metrics ports answer meanwhile, or a liveness probe would end the member.
 async fn run_member(member: &Member, on_ready: impl Future<Output = ()>) -> anyhow::Result<RoleExit> {
+    tokio::spawn(free_memory::release_regularly());
     let run = async {
         if let Err(error) = member.join().await {
             // If raft has ended, its reason follows in a moment.

@@ -1,5 +1,5 @@
-//! Returns the free memory of a gateway to the system. The allocator does so only while the process is busy, so a quiet
-//! gateway would keep what a large list or delete once took.
+//! Returns the free memory of a role to the system. The allocator does so only while the process is busy, so a quiet
+//! one would keep what a large list or delete once took.
 
 use std::time::Duration;
 

@@ -23,6 +23,8 @@ use crate::maintenance::memory::KEPT_VALUES;
 const BATCH_BYTES: usize = 1 << 20;
 /// The number of batches that may wait. This limit ensures that memory never holds the file in addition to its records.
 const BATCHES_MAX: usize = 16;
+/// The most threads that read batches. Each has a heap of its own, so more would raise the peak of memory.
+const READERS_MAX: usize = 8;
 
 /// The entries of bucket `key`, in consecutive pieces.
 pub(crate) type LoadedKeys = Vec<RestorePiece>;
@@ -60,7 +62,7 @@ pub(crate) fn while_opening<T>(
     let batches = Mutex::new((0, batches));
     let needed = AtomicU64::new(0);
     thread::scope(|scope| {
-        let count = thread::available_parallelism().map_or(1, usize::from);
+        let count = thread::available_parallelism().map_or(1, usize::from).min(READERS_MAX);
         let readers: Vec<_> = (0..count).map(|_| scope.spawn(|| read_batches(&batches, values, &needed))).collect();
         let (mut batch, mut bytes) = (Vec::new(), 0);
         let opened = open(&mut |leaf| {
