@@ -9,6 +9,7 @@ use forebay_proto::{
     etcdserverpb::TxnRequest,
     methods::{Effect, METHODS, Method, Rpc, Scope},
 };
+use futures::FutureExt as _;
 use http::{HeaderMap, HeaderName, HeaderValue, header::CONTENT_TYPE};
 use prost::Message;
 use tokio::time::{self, Instant};
@@ -18,7 +19,7 @@ use super::identity::CallerIdentity;
 use crate::{
     request::call::{Call, CallFailure, Handler, OwnStream},
     response::{self, ResponseReader},
-    upstream::Upstream,
+    upstream::{Upstream, UpstreamMember},
 };
 
 /// Largest message that is read. A page of a list and a fragment of a watch response have a few megabytes. A single
@@ -38,6 +39,8 @@ static READ_ONLY_TXN: Method = Method { effect: Effect::Read, ..METHODS[Rpc::Txn
 #[derive(Clone)]
 pub(crate) struct UpstreamCaller {
     upstream: Upstream,
+    /// The member that gets all calls. Without one, the upstream chooses.
+    member: Option<UpstreamMember>,
     requires_leader: bool,
     /// A metadata key that every call carries.
     mark: Option<HeaderName>,
@@ -45,7 +48,7 @@ pub(crate) struct UpstreamCaller {
 
 impl UpstreamCaller {
     pub(crate) fn new(upstream: Upstream) -> UpstreamCaller {
-        UpstreamCaller { upstream, requires_leader: false, mark: None }
+        UpstreamCaller { upstream, member: None, requires_leader: false, mark: None }
     }
 
     /// Returns a caller that requires a leader, or not. A member without one refuses the calls of such a caller at
@@ -62,6 +65,12 @@ impl UpstreamCaller {
     /// Returns a caller whose calls carry this metadata key.
     pub(super) fn with_mark(&self, mark: Option<HeaderName>) -> UpstreamCaller {
         UpstreamCaller { mark, ..self.clone() }
+    }
+
+    /// Returns a caller for each member, whose calls go only to that member.
+    pub(crate) fn for_each_member(&self) -> Vec<UpstreamCaller> {
+        let members = self.upstream.members().into_iter();
+        members.map(|member| UpstreamCaller { member: Some(member), ..self.clone() }).collect()
     }
 
     pub(crate) fn upstream(&self) -> &Upstream {
@@ -149,7 +158,11 @@ impl UpstreamCaller {
         if let Some(mark) = &self.mark {
             request.headers_mut().insert(mark, HeaderValue::from_static("true"));
         }
-        let response = self.upstream.handle(Call::new(method, deadline, None, request)).await?;
+        let call = Call::new(method, deadline, None, request);
+        let response = match &self.member {
+            Some(member) => member.handle(call).boxed().await?,
+            None => self.upstream.handle(call).await?,
+        };
         Ok(ResponseReader::with_limit(*response, MESSAGE_BYTES_MAX))
     }
 }

@@ -15,8 +15,10 @@ use super::{
 use crate::request::call::{Call, CallFailure, Handler};
 
 /// One member. Calls to it are never sent to another member.
+#[derive(Clone)]
 pub(crate) struct UpstreamMember(MemberRoute);
 
+#[derive(Clone)]
 enum MemberRoute {
     Remote(Arc<Endpoint>),
     Local(Api),

@@ -51,7 +51,7 @@ impl Etcd {
         self.restart().await;
     }
 
-    /// Waits until the member answers reads.
+    /// Waits until the member answers reads, or asks for a user.
     async fn serves(&mut self) {
         for _ in 0..400 {
             if let Some(status) = self.process.try_wait().expect("a child") {
@@ -59,7 +59,8 @@ impl Etcd {
             }
             if let Ok(api) = connect(&self.url).await {
                 let range = crate::client::request("/etcdserverpb.KV/Range", "\n\x01k");
-                if crate::client::call(&api, range).await.status().0 == 0 {
+                let (code, text) = crate::client::call(&api, range).await.status();
+                if code == 0 || text == forebay_proto::Error::UserEmpty.message() {
                     return;
                 }
             }

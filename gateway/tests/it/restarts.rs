@@ -8,11 +8,16 @@ use std::{
     time::Duration,
 };
 
-use forebay_edge::Api;
-use forebay_gateway::{Config, mirror::MirrorConfig};
+use bytes::Bytes;
+use forebay_edge::{Api, Request};
+use forebay_gateway::{
+    Config,
+    mirror::{Credentials, MirrorConfig},
+};
 use forebay_proto::{
     etcdserverpb as pb,
-    methods::{LEASE_KEEP_ALIVE, WATCH},
+    methods::{LEASE_KEEP_ALIVE, STATUS, WATCH},
+    v3lockpb::LockRequest,
 };
 use prost::Message as _;
 use tokio::{
@@ -22,8 +27,8 @@ use tokio::{
 };
 
 use crate::{
-    client::{Reader, Writer, call, request, with_body},
-    etcd::{Cluster, RELEASES},
+    client::{Reader, Writer, call, collect, request, with_body},
+    etcd::{Cluster, RELEASES, connect},
     gateways::{metric_sum, tcp_gateway},
 };
 
@@ -118,12 +123,10 @@ async fn no_member_that_stops_waits_for_a_stream_of_the_gateway() {
 
         let (watching, body) = Writer::new();
         let mut watch = Reader::new(api.call(with_body(WATCH, body)).await.into_body());
-        let create = pb::WatchCreateRequest { key: "k".into(), ..Default::default() };
-        let create = pb::watch_request::RequestUnion::CreateRequest(create);
-        watching.send(pb::WatchRequest { request_union: Some(create) }.encode_to_vec()).await;
+        watching.send(watch_of_k()).await;
         watch.next().await.expect("the watch is created");
         let grant = pb::LeaseGrantRequest { id: 7, ttl: 60 };
-        assert_eq!(call(&api, request("/etcdserverpb.Lease/LeaseGrant", grant.encode_to_vec())).await.status().0, 0);
+        succeed(&api, "Lease/LeaseGrant", grant).await;
         let (renewing, body) = Writer::new();
         let mut renewals = Reader::new(api.call(with_body(LEASE_KEEP_ALIVE, body)).await.into_body());
         for member in 0..3 {
@@ -133,10 +136,117 @@ async fn no_member_that_stops_waits_for_a_stream_of_the_gateway() {
             let took = cluster.restart(member).await;
             assert!(took < Duration::from_secs(5), "etcd {release}: member {member} took {took:?} to stop");
             let put = pb::PutRequest { key: "k".into(), value: "v".into(), ..Default::default() };
-            assert_eq!(call(&api, request("/etcdserverpb.KV/Put", put.encode_to_vec())).await.status().0, 0);
+            succeed(&api, "KV/Put", put).await;
             let received = timeout(Duration::from_secs(10), watch.next()).await.expect("an event in time");
             let received = pb::WatchResponse::decode(received.expect("the stream goes on")).unwrap();
             assert_eq!(received.events.len(), 1, "etcd {release}: {received:?}");
         }
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_snapshot_finishes_at_a_member_that_stops() {
+    let _turn = CLUSTERS.lock().await;
+    let Some(mut cluster) = Cluster::start("3.7", 1).await else { return };
+    let (gateway, pool, _) = tcp_gateway(&Config::default(), &cluster.urls().join(","));
+    timeout(Duration::from_secs(10), pool.ready()).await.expect("the gateway connects");
+    let api = gateway.api();
+    for key in 0..8 {
+        let put = pb::PutRequest { key: key.to_string().into(), value: vec![0; 1 << 20].into(), ..Default::default() };
+        succeed(&api, "KV/Put", put).await;
+    }
+    let lock = || LockRequest { name: "lock".into(), lease: 0 }.encode_to_vec();
+    assert_eq!(call(&api, request("/v3lockpb.Lock/Lock", lock())).await.status().0, 0);
+    let waiting = call(&api, request("/v3lockpb.Lock/Lock", lock()));
+    let snapshot = api.call(request("/etcdserverpb.Maintenance/Snapshot", "")).await;
+    let read_late = async {
+        sleep(Duration::from_secs(1)).await;
+        collect(snapshot).await
+    };
+    let restart = async {
+        sleep(Duration::from_millis(200)).await;
+        cluster.restart(0).await
+    };
+    let (waited, snapshot, took) = tokio::join!(waiting, read_late, restart);
+    assert_eq!(snapshot.status(), (0, String::new()));
+    assert_eq!(waited.status().0, 14);
+    assert!(took < Duration::from_secs(5), "the member waited {took:?} for the client of the lock");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn watches_outlive_a_member_that_forgets_their_token_but_not_a_new_password() {
+    let _turn = CLUSTERS.lock().await;
+    let Some(mut cluster) = Cluster::start("3.7", 3).await else { return };
+    let root = Credentials { name: "root".into(), password: "secret".into(), password_file: None };
+    let mirror = MirrorConfig { user: Some(root), ..MirrorConfig::default() };
+    let direct = connect(&cluster.urls()[0]).await.unwrap();
+    succeed(&direct, "Auth/RoleAdd", pb::AuthRoleAddRequest { name: "root".into() }).await;
+    for name in ["root", "alice"] {
+        let add = pb::AuthUserAddRequest { name: name.into(), password: "secret".into(), ..Default::default() };
+        succeed(&direct, "Auth/UserAdd", add).await;
+        let grant = pb::AuthUserGrantRoleRequest { user: name.into(), role: "root".into() };
+        succeed(&direct, "Auth/UserGrantRole", grant).await;
+    }
+    succeed(&direct, "Auth/AuthEnable", ()).await;
+    let login = pb::AuthenticateRequest { name: "alice".into(), password: "secret".into() };
+    let token = pb::AuthenticateResponse::decode(succeed(&direct, "Auth/Authenticate", login).await).unwrap().token;
+    let as_alice = |mut request: Request| {
+        request.headers_mut().insert("token", token.parse().unwrap());
+        request
+    };
+    let config = Config { mirror: Some(mirror), ..Config::default() };
+    let (gateway, _, registry) = tcp_gateway(&config, &cluster.urls().join(","));
+    let watch = async || {
+        while metric_sum(&registry, "forebay_mirror_serving", "") != 1.0 {
+            sleep(Duration::from_millis(20)).await;
+        }
+        let (requests, body) = Writer::new();
+        let mut responses = Reader::new(gateway.api().call(as_alice(with_body(WATCH, body))).await.into_body());
+        requests.send(watch_of_k()).await;
+        let created = pb::WatchResponse::decode(responses.next().await.expect("a response")).unwrap();
+        assert!(!created.canceled, "{created:?}");
+        (requests, responses)
+    };
+    let put = || as_alice(request("/etcdserverpb.KV/Put", "\n\x01k"));
+    // A member applies the entries after its last write of a key again, and would so recall the token.
+    assert_eq!(call(&direct, put()).await.status().0, 0);
+    let status = async |member: &str| {
+        let response = call(&connect(member).await.unwrap(), as_alice(request(STATUS, ""))).await;
+        pb::StatusResponse::decode(response.messages[0].clone()).unwrap()
+    };
+    let last = status(&cluster.urls()[2]).await;
+    let follower = if last.header.unwrap().member_id == last.leader { 1 } else { 2 };
+    let mut streams = vec![watch().await];
+
+    cluster.restart(follower).await;
+    let restarted = connect(&cluster.urls()[follower]).await.unwrap();
+    assert_eq!(call(&restarted, put()).await.status().1, "etcdserver: invalid auth token");
+    for _ in 0..12 {
+        streams.push(watch().await);
+        sleep(Duration::from_millis(250)).await;
+    }
+    assert_eq!(call(&direct, put()).await.status().0, 0);
+    for (_, responses) in &mut streams {
+        assert_eq!(pb::WatchResponse::decode(responses.next().await.expect("it is open")).unwrap().events.len(), 1);
+    }
+
+    let change =
+        pb::AuthUserChangePasswordRequest { name: "alice".into(), password: "new".into(), ..Default::default() };
+    let change = request("/etcdserverpb.Auth/UserChangePassword", change.encode_to_vec());
+    assert_eq!(call(&direct, as_alice(change)).await.status().0, 0);
+    for (_, responses) in &mut streams {
+        assert_eq!(timeout(Duration::from_secs(3), responses.next()).await.expect("the stream ends"), None);
+    }
+}
+
+/// Makes a call that must succeed, and returns its response.
+async fn succeed(api: &Api, method: &str, message: impl prost::Message) -> Bytes {
+    let mut response = call(api, request(&format!("/etcdserverpb.{method}"), message.encode_to_vec())).await;
+    assert_eq!(response.status(), (0, String::new()), "{method}");
+    response.messages.remove(0)
+}
+
+fn watch_of_k() -> Vec<u8> {
+    let create = pb::WatchCreateRequest { key: "k".into(), ..Default::default() };
+    pb::WatchRequest { request_union: Some(pb::watch_request::RequestUnion::CreateRequest(create)) }.encode_to_vec()
 }

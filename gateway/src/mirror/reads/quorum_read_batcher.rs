@@ -21,7 +21,7 @@ use std::{
 
 use bytes::Bytes;
 use forebay_proto::{Error, etcdserverpb::ResponseHeader, methods::RANGE};
-use futures::{FutureExt as _, future::join_all};
+use futures::{FutureExt as _, StreamExt as _, future::join_all, stream::FuturesUnordered};
 use parking_lot::Mutex;
 use prost::Message;
 use tokio::{
@@ -39,6 +39,8 @@ use crate::{
 
 /// How long the upstream may take for one round. etcd's own limit for a quorum read is 7 s.
 const TIMEOUT: Duration = Duration::from_secs(5);
+/// How long the other members have to confirm a token that one has refused. A revocation must take less than a second.
+const EACH_MEMBER_TIMEOUT: Duration = Duration::from_millis(400);
 /// How long a read waits in total, including the round before its own.
 const WAIT_MAX: Duration = Duration::from_secs(7);
 /// The most rounds of one key that begin together.
@@ -81,13 +83,23 @@ struct BatchKey {
     /// True for reads at a past revision. If that revision is compacted, the whole round fails, so reads of the present
     /// must not share it.
     past: bool,
-    /// True for the repeated checks of open watches. They can be thousands, and no client's call must wait for them.
-    is_recheck: bool,
+    kind: RoundKind,
+}
+
+/// The reason for a round.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+enum RoundKind {
+    /// Calls of clients. They ask again if the round is refused.
+    Shared,
+    /// One call, for which a refusal is final.
+    Alone,
+    /// The repeated checks of open watches. They can be thousands, and no client's call must wait for them.
+    Recheck,
 }
 
 impl BatchKey {
-    fn of(identity: &CallerIdentity, serializable: bool, read_check: &ReadCheck) -> BatchKey {
-        BatchKey { identity: identity.clone(), serializable, past: read_check.revision > 0, is_recheck: false }
+    fn of(kind: RoundKind, identity: &CallerIdentity, serializable: bool, read_check: &ReadCheck) -> BatchKey {
+        BatchKey { identity: identity.clone(), serializable, past: read_check.revision > 0, kind }
     }
 }
 
@@ -132,12 +144,12 @@ impl QuorumReadBatcher {
         serializable: bool,
         read_check: &ReadCheck,
     ) -> Result<i64, Status> {
-        self.join_round(BatchKey::of(identity, serializable, read_check), read_check).await
+        self.join_round(BatchKey::of(RoundKind::Shared, identity, serializable, read_check), read_check).await
     }
 
     /// Like [`QuorumReadBatcher::authorize`], for the permission of an open watch.
     pub(crate) async fn recheck(&self, identity: &CallerIdentity, read_check: &ReadCheck) -> Result<i64, Status> {
-        self.join_round(BatchKey { is_recheck: true, ..BatchKey::of(identity, true, read_check) }, read_check).await
+        self.join_round(BatchKey::of(RoundKind::Recheck, identity, true, read_check), read_check).await
     }
 
     async fn join_round(&self, batch_key: BatchKey, read_check: &ReadCheck) -> Result<i64, Status> {
@@ -191,7 +203,7 @@ impl QuorumReadBatcher {
         let mut checks = ReadChecks::default();
         assert!(checks.add(read_check, 1), "an empty round has room for one");
         self.0.metrics.joined_round();
-        self.0.run_round(&BatchKey::of(identity, serializable, read_check), &checks).await
+        self.0.run_round(&BatchKey::of(RoundKind::Alone, identity, serializable, read_check), &checks).await
     }
 }
 
@@ -236,15 +248,17 @@ impl BatcherState {
 
     async fn run_round(&self, batch_key: &BatchKey, checks: &ReadChecks) -> Result<i64, Status> {
         let (before, began) = (self.rollback_detector.position(), Instant::now());
-        let response: Result<AnyResponse, Status> = match checks.request(&DEFAULT_KEY, batch_key.serializable) {
-            QuorumReadRequest::Range(range) => self.caller.unary(RANGE, &range, &batch_key.identity, TIMEOUT).await,
-            QuorumReadRequest::Txn(txn) => self.caller.read_txn(&txn, &batch_key.identity, TIMEOUT).await,
-        };
+        let request = checks.request(&DEFAULT_KEY, batch_key.serializable);
+        let mut response = send(&self.caller, &request, &batch_key.identity, TIMEOUT).await;
         let took = began.elapsed();
         self.metrics.round(took);
         if response.is_ok() {
             let mut quickest = self.quickest.lock();
             *quickest = took.min(*quickest + *quickest / 16 + Duration::from_micros(100));
+        }
+        let is_unknown = response.as_ref().is_err_and(|status| Error::InvalidAuthToken.matches(status));
+        if is_unknown && batch_key.kind != RoundKind::Shared && batch_key.identity.auth_revision().is_none() {
+            response = self.ask_each_member(&batch_key.identity, checks).boxed().await.unwrap_or(response);
         }
         if response.as_ref().is_err_and(|status| Error::TooManyOps.matches(status)) {
             self.ranges_max.fetch_min((checks.ranges() / 2).max(1), Ordering::Relaxed);
@@ -259,6 +273,40 @@ impl BatcherState {
             return Err(Status::unavailable(rollback.to_string()));
         }
         Ok(header.revision)
+    }
+
+    /// Returns the response of a member that knows a simple token. A member forgets these when it restarts, which must
+    /// not end the watches of all clients.
+    ///
+    /// Each member needs a quorum for this, because one that is cut off still knows the tokens of an old password.
+    async fn ask_each_member(
+        &self,
+        identity: &CallerIdentity,
+        checks: &ReadChecks,
+    ) -> Option<Result<AnyResponse, Status>> {
+        let members = Some(self.caller.for_each_member()).filter(|members| members.len() > 1)?;
+        let request = checks.request(&DEFAULT_KEY, false);
+        let mut responses: FuturesUnordered<_> =
+            members.iter().map(|member| send(member, &request, identity, EACH_MEMBER_TIMEOUT)).collect();
+        while let Some(response) = responses.next().await {
+            let is_decided = |status| Error::PermissionDenied.matches(status) || Error::Compacted.matches(status);
+            if response.as_ref().err().is_none_or(is_decided) {
+                return Some(response);
+            }
+        }
+        None
+    }
+}
+
+async fn send(
+    caller: &UpstreamCaller,
+    request: &QuorumReadRequest,
+    identity: &CallerIdentity,
+    timeout: Duration,
+) -> Result<AnyResponse, Status> {
+    match request {
+        QuorumReadRequest::Range(range) => caller.unary(RANGE, range, identity, timeout).await,
+        QuorumReadRequest::Txn(txn) => caller.read_txn(txn, identity, timeout).await,
     }
 }
 

@@ -153,7 +153,7 @@ impl WatchAuthorizer {
         }
         let is_unchanged = rights.accepted_at.is_some() && rights.accepted_at == *state.auth_revision.borrow();
         if is_denied || (rights.is_expired && !is_unchanged) {
-            // Another member may still know the token, so new streams get new checks.
+            // A member that did not respond in time may still know the token, so new streams get new checks.
             (rights.accepted_at, rights.is_expired) = (None, false);
             state.metrics.revoked(rights.streams);
             rights.denied.send_replace(());
