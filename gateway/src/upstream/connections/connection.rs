@@ -9,10 +9,7 @@ use std::{
 };
 
 use forebay_http2::client::{self, ClientSettings, Sender};
-use tokio::{
-    sync::{Notify, watch},
-    time,
-};
+use tokio::{sync::watch, time};
 
 use super::host::UpstreamHost;
 use crate::upstream::{
@@ -44,7 +41,7 @@ pub(crate) struct Connection {
     has_served: AtomicBool,
     retired: watch::Sender<bool>,
     must_move_client_streams: watch::Sender<bool>,
-    must_close: Notify,
+    must_close: watch::Sender<bool>,
     /// Each call that ends by itself, such as a snapshot, holds a receiver.
     finite_calls: watch::Sender<()>,
 }
@@ -74,7 +71,7 @@ impl Connection {
             has_served: AtomicBool::new(false),
             retired: watch::Sender::new(false),
             must_move_client_streams: watch::Sender::new(false),
-            must_close: Notify::new(),
+            must_close: watch::Sender::new(false),
             finite_calls: watch::Sender::new(()),
         };
         (Arc::new(connection), driver)
@@ -109,12 +106,17 @@ impl Connection {
 
     /// Closes a retired connection as soon as its finite calls have ended. They cannot continue at another member.
     pub(crate) fn close_after_finite_calls(&self) {
-        self.must_close.notify_one();
+        self.must_close.send_replace(true);
+    }
+
+    /// Waits until the calls that have no end of their own must leave, because the connection is about to close.
+    pub(crate) async fn closing(&self) {
+        let _ = self.must_close.subscribe().wait_for(|must_close| *must_close).await;
     }
 
     /// Waits until the connection is to be closed, with all calls that are still open.
     pub(crate) async fn due_to_close(&self) {
-        self.must_close.notified().await;
+        self.closing().await;
         self.move_client_streams();
         let _ = time::timeout(CLOSE_WAIT_MAX, self.finite_calls.closed()).await;
     }

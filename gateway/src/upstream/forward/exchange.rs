@@ -157,6 +157,10 @@ fn move_signal(
     method: &Method,
     own: Option<&OwnStream>,
 ) -> Option<BoxFuture<'static, ()>> {
+    if method.rpc.waits_for_clients() {
+        let connection = Arc::clone(connection);
+        return Some(async move { connection.closing().await }.boxed());
+    }
     let Some(OwnStream(scope)) = own else {
         return (method.effect == Effect::Stream).then(|| {
             let (moved, connection) = (connection.endpoint.liveness.add_client_stream(), Arc::clone(connection));
