@@ -312,7 +312,7 @@ async fn read_values_first(member: &Member, caller: &Caller, txn: &TxnRequest) -
 }
 
 /// Runs the evaluation of a txn on another thread, because its parts together may take long even if each is quick.
-/// `keys` is the result of [`blocking_keys`] for its ranges.
+/// `keys` is the sum of [`blocking_keys`] over its ranges.
 async fn off_thread<T: Send + 'static>(
     member: &Member,
     txn: &TxnRequest,
@@ -343,9 +343,7 @@ async fn read(member: &Member, parts: &Parts, txn: TxnRequest, deadline: Deadlin
         OperationCounts::txn(&shared_txn, &result).count(&shared_member.metrics().apply);
         Ok(result)
     };
-    let keys = eval::ranges(&txn).find_map(|range| blocking_keys(member, range));
-    // Counting all ranges would take long, so a txn with several counts as the largest range.
-    let keys = keys.map(|keys| if eval::ranges(&txn).nth(1).is_some() { u64::MAX } else { keys });
+    let keys = eval::ranges(&txn).filter_map(|range| blocking_keys(member, range)).reduce(u64::saturating_add);
     let result = off_thread(member, &txn, keys, evaluate).await?.map_err(range::read_error_status)?;
     member.auth().confirm(&caller)?;
     let size = result.encoded_len(&member.header_at(result.revision()));

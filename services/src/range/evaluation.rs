@@ -13,7 +13,7 @@ use tokio::{sync::Semaphore, task::JoinError};
 /// that thread, so it is read on a thread for blocking work.
 const INLINE_KEYS: i64 = 10_000;
 /// The number of keys that all evaluations together collect at a time. Their results count against the memory limit
-/// only afterwards. Two lists may always run together, so that the longest does not hold up all others.
+/// only afterwards. One list takes half of this at most, so that it does not hold up all others.
 const KEYS_AT_ONCE: u32 = 1_000_000;
 
 /// Returns `None` if a range can be evaluated on the thread of its request, and otherwise about how many keys its
