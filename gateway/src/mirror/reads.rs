@@ -15,6 +15,7 @@
 pub(super) mod quorum_read_batcher;
 pub(super) mod quorum_read_request;
 pub(super) mod revision_waiters;
+mod token_locator;
 
 use std::{sync::Arc, time::Duration};
 

@@ -19,9 +19,10 @@ use forebay_proto::{
     methods::{LEASE_KEEP_ALIVE, STATUS, WATCH},
     v3lockpb::LockRequest,
 };
+use futures::FutureExt as _;
 use prost::Message as _;
 use tokio::{
-    sync::Mutex,
+    sync::{Mutex, oneshot},
     task::JoinSet,
     time::{sleep, timeout},
 };
@@ -117,9 +118,7 @@ async fn no_member_that_stops_waits_for_a_stream_of_the_gateway() {
         let config = Config { mirror: Some(MirrorConfig::default()), ..Config::default() };
         let (gateway, _, registry) = tcp_gateway(&config, &cluster.urls().join(","));
         let api = gateway.api();
-        while metric_sum(&registry, "forebay_mirror_serving", "") != 1.0 {
-            sleep(Duration::from_millis(20)).await;
-        }
+        wait_for_mirror(&registry).await;
 
         let (watching, body) = Writer::new();
         let mut watch = Reader::new(api.call(with_body(WATCH, body)).await.into_body());
@@ -137,8 +136,7 @@ async fn no_member_that_stops_waits_for_a_stream_of_the_gateway() {
             assert!(took < Duration::from_secs(5), "etcd {release}: member {member} took {took:?} to stop");
             let put = pb::PutRequest { key: "k".into(), value: "v".into(), ..Default::default() };
             succeed(&api, "KV/Put", put).await;
-            let received = timeout(Duration::from_secs(10), watch.next()).await.expect("an event in time");
-            let received = pb::WatchResponse::decode(received.expect("the stream goes on")).unwrap();
+            let received = next_response(&mut watch).await;
             assert_eq!(received.events.len(), 1, "etcd {release}: {received:?}");
         }
     }
@@ -157,10 +155,11 @@ async fn a_snapshot_finishes_at_a_member_that_stops() {
     }
     let lock = || LockRequest { name: "lock".into(), lease: 0 }.encode_to_vec();
     assert_eq!(call(&api, request("/v3lockpb.Lock/Lock", lock())).await.status().0, 0);
-    let waiting = call(&api, request("/v3lockpb.Lock/Lock", lock()));
+    let (has_left, left) = oneshot::channel();
+    let waiting = call(&api, request("/v3lockpb.Lock/Lock", lock())).inspect(|_| has_left.send(()).unwrap());
     let snapshot = api.call(request("/etcdserverpb.Maintenance/Snapshot", "")).await;
     let read_late = async {
-        sleep(Duration::from_secs(1)).await;
+        timeout(Duration::from_secs(5), left).await.expect("the lock does not wait for the snapshot").unwrap();
         collect(snapshot).await
     };
     let restart = async {
@@ -196,14 +195,12 @@ async fn watches_outlive_a_member_that_forgets_their_token_but_not_a_new_passwor
     };
     let config = Config { mirror: Some(mirror), ..Config::default() };
     let (gateway, _, registry) = tcp_gateway(&config, &cluster.urls().join(","));
+    wait_for_mirror(&registry).await;
     let watch = async || {
-        while metric_sum(&registry, "forebay_mirror_serving", "") != 1.0 {
-            sleep(Duration::from_millis(20)).await;
-        }
         let (requests, body) = Writer::new();
         let mut responses = Reader::new(gateway.api().call(as_alice(with_body(WATCH, body))).await.into_body());
         requests.send(watch_of_k()).await;
-        let created = pb::WatchResponse::decode(responses.next().await.expect("a response")).unwrap();
+        let created = next_response(&mut responses).await;
         assert!(!created.canceled, "{created:?}");
         (requests, responses)
     };
@@ -227,7 +224,7 @@ async fn watches_outlive_a_member_that_forgets_their_token_but_not_a_new_passwor
     }
     assert_eq!(call(&direct, put()).await.status().0, 0);
     for (_, responses) in &mut streams {
-        assert_eq!(pb::WatchResponse::decode(responses.next().await.expect("it is open")).unwrap().events.len(), 1);
+        assert_eq!(next_response(responses).await.events.len(), 1);
     }
 
     let change =
@@ -244,6 +241,20 @@ async fn succeed(api: &Api, method: &str, message: impl prost::Message) -> Bytes
     let mut response = call(api, request(&format!("/etcdserverpb.{method}"), message.encode_to_vec())).await;
     assert_eq!(response.status(), (0, String::new()), "{method}");
     response.messages.remove(0)
+}
+
+async fn wait_for_mirror(registry: &prometheus::Registry) {
+    let serving = async {
+        while metric_sum(registry, "forebay_mirror_serving", "") != 1.0 {
+            sleep(Duration::from_millis(20)).await;
+        }
+    };
+    timeout(Duration::from_secs(30), serving).await.expect("the mirror is filled");
+}
+
+async fn next_response(watch: &mut Reader) -> pb::WatchResponse {
+    let received = timeout(Duration::from_secs(10), watch.next()).await.expect("a response in time");
+    pb::WatchResponse::decode(received.expect("the stream goes on")).unwrap()
 }
 
 fn watch_of_k() -> Vec<u8> {

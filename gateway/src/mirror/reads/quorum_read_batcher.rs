@@ -19,18 +19,19 @@ use std::{
     time::Duration,
 };
 
-use bytes::Bytes;
-use forebay_proto::{Error, etcdserverpb::ResponseHeader, methods::RANGE};
-use futures::{FutureExt as _, StreamExt as _, future::join_all, stream::FuturesUnordered};
+use forebay_proto::Error;
+use futures::{FutureExt as _, future::join_all};
 use parking_lot::Mutex;
-use prost::Message;
 use tokio::{
     sync::{Semaphore, oneshot},
     time::{self, Instant},
 };
 use tonic::Status;
 
-use super::quorum_read_request::{QuorumReadRequest, RANGES_MAX, ReadCheck, ReadChecks};
+use super::{
+    quorum_read_request::{QuorumReadResult, RANGES_MAX, ReadCheck, ReadChecks},
+    token_locator::TokenLocator,
+};
 use crate::{
     mirror::metrics::MirrorMetrics,
     monotonic_reads::rollback_detector::{Rollback, RollbackDetector},
@@ -39,8 +40,9 @@ use crate::{
 
 /// How long the upstream may take for one round. etcd's own limit for a quorum read is 7 s.
 const TIMEOUT: Duration = Duration::from_secs(5);
-/// How long the other members have to confirm a token that one has refused. A revocation must take less than a second.
-const EACH_MEMBER_TIMEOUT: Duration = Duration::from_millis(400);
+/// How long a particular member has to confirm a token, in addition to the time of a quick round. It is short because a
+/// revocation must take effect within a second.
+const TOKEN_TIMEOUT: Duration = Duration::from_millis(400);
 /// How long a read waits in total, including the round before its own.
 const WAIT_MAX: Duration = Duration::from_secs(7);
 /// The most rounds of one key that begin together.
@@ -50,8 +52,6 @@ const LATE_FACTOR: u32 = 4;
 const LATE_MIN: Duration = Duration::from_millis(20);
 /// How often late rounds of all keys may be overtaken at the same time. If all members are slow, more rounds do harm.
 const OVERTAKEN_MAX: usize = 32;
-/// The key that a round reads if it checks no range.
-static DEFAULT_KEY: Bytes = Bytes::from_static(b"\0");
 
 /// Runs the quorum-read rounds of a mirror. Clones share them.
 #[derive(Clone)]
@@ -59,6 +59,7 @@ pub(crate) struct QuorumReadBatcher(Arc<BatcherState>);
 
 struct BatcherState {
     caller: UpstreamCaller,
+    token_locator: TokenLocator,
     rollback_detector: Arc<RollbackDetector>,
     /// Called if the upstream contradicts its own past, before any waiting read gets the result.
     report_rollback: Box<dyn Fn(Rollback) + Send + Sync>,
@@ -120,6 +121,7 @@ impl QuorumReadBatcher {
         let report_rollback = Box::new(report_rollback);
         QuorumReadBatcher(Arc::new(BatcherState {
             caller,
+            token_locator: TokenLocator::new(),
             rollback_detector,
             report_rollback,
             metrics,
@@ -248,17 +250,12 @@ impl BatcherState {
 
     async fn run_round(&self, batch_key: &BatchKey, checks: &ReadChecks) -> Result<i64, Status> {
         let (before, began) = (self.rollback_detector.position(), Instant::now());
-        let request = checks.request(&DEFAULT_KEY, batch_key.serializable);
-        let mut response = send(&self.caller, &request, &batch_key.identity, TIMEOUT).await;
+        let response = self.send(batch_key, checks).await;
         let took = began.elapsed();
         self.metrics.round(took);
         if response.is_ok() {
             let mut quickest = self.quickest.lock();
             *quickest = took.min(*quickest + *quickest / 16 + Duration::from_micros(100));
-        }
-        let is_unknown = response.as_ref().is_err_and(|status| Error::InvalidAuthToken.matches(status));
-        if is_unknown && batch_key.kind != RoundKind::Shared && batch_key.identity.auth_revision().is_none() {
-            response = self.ask_each_member(&batch_key.identity, checks).boxed().await.unwrap_or(response);
         }
         if response.as_ref().is_err_and(|status| Error::TooManyOps.matches(status)) {
             self.ranges_max.fetch_min((checks.ranges() / 2).max(1), Ordering::Relaxed);
@@ -275,44 +272,23 @@ impl BatcherState {
         Ok(header.revision)
     }
 
-    /// Returns the response of a member that knows a simple token. A member forgets these when it restarts, which must
-    /// not end the watches of all clients.
-    ///
-    /// Each member needs a quorum for this, because one that is cut off still knows the tokens of an old password.
-    async fn ask_each_member(
-        &self,
-        identity: &CallerIdentity,
-        checks: &ReadChecks,
-    ) -> Option<Result<AnyResponse, Status>> {
-        let members = Some(self.caller.for_each_member()).filter(|members| members.len() > 1)?;
-        let request = checks.request(&DEFAULT_KEY, false);
-        let mut responses: FuturesUnordered<_> =
-            members.iter().map(|member| send(member, &request, identity, EACH_MEMBER_TIMEOUT)).collect();
-        while let Some(response) = responses.next().await {
-            let is_decided = |status| Error::PermissionDenied.matches(status) || Error::Compacted.matches(status);
-            if response.as_ref().err().is_none_or(is_decided) {
-                return Some(response);
-            }
+    /// Sends the request of a round. If its refusal would be final, one member's word on a simple token is not enough.
+    async fn send(&self, batch_key: &BatchKey, checks: &ReadChecks) -> QuorumReadResult {
+        let BatchKey { identity, serializable, kind, .. } = batch_key;
+        let to_any_member = || checks.send(&self.caller, identity, *serializable, TIMEOUT);
+        if *kind == RoundKind::Shared {
+            return to_any_member().await;
         }
-        None
+        let timeout = TOKEN_TIMEOUT + (*self.quickest.lock()).min(TOKEN_TIMEOUT);
+        if let Some(response) = self.token_locator.ask_known_member(identity, checks, timeout).boxed().await {
+            return response;
+        }
+        match to_any_member().await {
+            Err(refusal) if Error::InvalidAuthToken.matches(&refusal) && identity.auth_revision().is_none() => {
+                let second = self.token_locator.ask_each_member(&self.caller, identity, checks, timeout);
+                second.boxed().await.unwrap_or(Err(refusal))
+            }
+            response => response,
+        }
     }
-}
-
-async fn send(
-    caller: &UpstreamCaller,
-    request: &QuorumReadRequest,
-    identity: &CallerIdentity,
-    timeout: Duration,
-) -> Result<AnyResponse, Status> {
-    match request {
-        QuorumReadRequest::Range(range) => caller.unary(RANGE, range, identity, timeout).await,
-        QuorumReadRequest::Txn(txn) => caller.read_txn(txn, identity, timeout).await,
-    }
-}
-
-/// The header with which every response of the KV and Lease services begins. Other fields are skipped.
-#[derive(Clone, PartialEq, Message)]
-struct AnyResponse {
-    #[prost(message, optional, tag = "1")]
-    header: Option<ResponseHeader>,
 }

@@ -1,4 +1,4 @@
-//! Builds the request that asks the upstream whether the mirror may answer a read.
+//! Builds and sends the request that asks the upstream whether the mirror may answer a read.
 //!
 //! One small request with the caller's own token checks everything at once:
 //!
@@ -13,18 +13,35 @@
 //!
 //! Without ranges, the request is a plain read of one key, which is cheaper.
 
-use std::collections::HashSet;
+use std::{collections::HashSet, time::Duration};
 
 use bytes::Bytes;
 use forebay_proto::{
     KeyRange,
-    etcdserverpb::{RangeRequest, RequestOp, TxnRequest, request_op},
+    etcdserverpb::{RangeRequest, RequestOp, ResponseHeader, TxnRequest, request_op},
+    methods::RANGE,
 };
+use prost::Message;
+use tonic::Status;
+
+use crate::own_calls::{caller::UpstreamCaller, identity::CallerIdentity};
 
 /// Most ranges in one request. This is etcd's default `--max-txn-ops`.
 pub(super) const RANGES_MAX: usize = 128;
 /// Most bytes in the keys of several ranges. Every etcd accepts a request of this size.
 const BYTES_MAX: usize = 256 << 10;
+/// The key that a request reads if it checks no range.
+static DEFAULT_KEY: Bytes = Bytes::from_static(b"\0");
+
+/// The response to the request.
+pub(super) type QuorumReadResult = Result<AnyResponse, Status>;
+
+/// The header with which every response of the KV and Lease services begins. Other fields are skipped.
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct AnyResponse {
+    #[prost(message, optional, tag = "1")]
+    pub(super) header: Option<ResponseHeader>,
+}
 
 /// Checks that the upstream must make for one read.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -47,12 +64,26 @@ pub(crate) struct ReadChecks {
 
 /// The request of one round.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) enum QuorumReadRequest {
+enum QuorumReadRequest {
     Range(RangeRequest),
     Txn(TxnRequest),
 }
 
 impl ReadChecks {
+    /// Sends the request for these checks.
+    pub(super) async fn send(
+        &self,
+        caller: &UpstreamCaller,
+        identity: &CallerIdentity,
+        serializable: bool,
+        timeout: Duration,
+    ) -> QuorumReadResult {
+        match self.request(&DEFAULT_KEY, serializable) {
+            QuorumReadRequest::Range(range) => caller.unary(RANGE, &range, identity, timeout).await,
+            QuorumReadRequest::Txn(txn) => caller.read_txn(&txn, identity, timeout).await,
+        }
+    }
+
     /// The number of different ranges.
     pub(super) fn ranges(&self) -> usize {
         self.ranges.len()
@@ -79,7 +110,7 @@ impl ReadChecks {
 
     /// Builds the request for all checks. Without ranges, it reads `key`, and fails if the caller may not read that
     /// key.
-    pub(crate) fn request(&self, key: &Bytes, serializable: bool) -> QuorumReadRequest {
+    fn request(&self, key: &Bytes, serializable: bool) -> QuorumReadRequest {
         let own = RangeRequest { key: key.clone(), revision: self.revision, serializable, ..Default::default() };
         if self.ranges.is_empty() {
             return QuorumReadRequest::Range(own);
