@@ -269,7 +269,7 @@ impl RevisionTracker {
         match response_header {
             Some(response_header) if is_older(&response_header, &before) => {}
             // The client may have the revision from another member. An error has no header that would show the lag.
-            None if response::status_text(response.headers()) == Error::FutureRev.message() => {}
+            None if Error::FutureRev.matches(&response::status(response.headers())) => {}
             response_header => {
                 response_header.iter().for_each(|response_header| self.record_header(response_header, &before));
                 return Ok(response);

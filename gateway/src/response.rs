@@ -185,12 +185,12 @@ pub(crate) fn status_text(headers: &HeaderMap) -> String {
 
 /// Returns whether a status is a learner's refusal of a call. Its code depends on the release of etcd.
 pub(crate) fn is_from_learner(headers: &HeaderMap) -> bool {
-    status_text(headers) == Error::NotSupportedForLearner.message()
+    Error::NotSupportedForLearner.matches(&status(headers))
 }
 
 /// Returns whether a status has etcd's text for an overloaded member.
 pub(crate) fn is_overload(headers: &HeaderMap) -> bool {
-    status_text(headers) == Error::TooManyRequests.message()
+    Error::TooManyRequests.matches(&status(headers))
 }
 
 #[cfg(test)]

@@ -79,7 +79,7 @@ impl AdmissionState {
                 Ok(Response::from_parts(head, Body::with_trailers(grpc::framed(&message), trailers)).into())
             }
             Err(trailers) => {
-                if response::status_text(&trailers) == Error::AuthFailed.message()
+                if Error::AuthFailed.matches(&response::status(&trailers))
                     && let Some((address, user)) = admitted.login()
                 {
                     self.logins.failed.lock().failed(now(), address, user, &admitted.message);

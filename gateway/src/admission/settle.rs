@@ -29,7 +29,7 @@ use crate::{
     request::{admitted::AdmittedRequest, call::CallFailure},
     response::{
         counter::{self, ResponseCounter},
-        status_text,
+        status,
     },
 };
 
@@ -144,8 +144,7 @@ impl<'s> AdmittedCall<&'s AdmissionState> {
             return response;
         }
         if let Some(code) = grpc::code(response.headers()) {
-            self.is_unserved =
-                code == Code::Unavailable && status_text(response.headers()) == Error::NoLeader.message();
+            self.is_unserved = code == Code::Unavailable && Error::NoLeader.matches(&status(response.headers()));
             self.record_status(code);
             return response;
         }

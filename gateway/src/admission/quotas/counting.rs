@@ -183,9 +183,7 @@ impl RangeReads {
     fn add(&mut self, answer: Result<TxnResponse, ReadFailure>) -> Result<(), ReadFailure> {
         let len = self.next_len();
         match answer {
-            Err(ReadFailure::Status(status))
-                if len > 1 && response::status_text(&status) == Error::TooManyOps.message() =>
-            {
+            Err(ReadFailure::Status(status)) if len > 1 && Error::TooManyOps.matches(&response::status(&status)) => {
                 self.ops_max = len / 2;
             }
             answer => {

@@ -250,7 +250,7 @@ async fn send_wrapped(
 /// Returns true if the upstream refused a guarded write before it did anything, and may accept the write alone. The
 /// guard makes it larger, may lie in a range that it deletes, and needs permissions of its own.
 fn may_be_due_to_the_guard(status: &HeaderMap) -> bool {
-    let text = response::status_text(status);
+    let status = response::status(status);
     let errors = [Error::RequestTooLarge, Error::TooManyOps, Error::DuplicateKey, Error::PermissionDenied];
-    errors.iter().any(|error| text == error.message())
+    errors.iter().any(|error| error.matches(&status))
 }
