@@ -11,6 +11,7 @@ use forebay_loadtest::{
 };
 use forebay_proto::etcdserverpb::{DefragmentRequest, maintenance_client::MaintenanceClient};
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
+use rustix::process::Signal;
 use tokio::time::sleep;
 
 use crate::{
@@ -140,9 +141,9 @@ pub async fn pauses(cycles: usize, seed: u64) -> anyhow::Result<Report> {
     let recording = record(&cluster, seed).await?;
     for _ in 0..cycles {
         let leader = cluster.leader().await?;
-        cluster.signal(leader, "STOP")?;
+        cluster.signal(leader, Signal::STOP)?;
         sleep(Duration::from_millis(rng.random_range(500..4000))).await;
-        cluster.signal(leader, "CONT")?;
+        cluster.signal(leader, Signal::CONT)?;
         sleep(RECOVERY_TIME).await;
     }
     check_history(&cluster, recording).await
@@ -198,11 +199,11 @@ pub async fn lagging_followers(cycles: usize, seed: u64) -> anyhow::Result<Repor
     for _ in 0..cycles {
         let leader = cluster.leader().await?;
         let follower = (leader + 1) % 3;
-        cluster.signal(follower, "STOP")?;
+        cluster.signal(follower, Signal::STOP)?;
         let behind = cluster.members[leader].status().await?.raft_index + 200;
         let is_behind = async |cluster: &Cluster| Ok(cluster.members[leader].status().await?.raft_index > behind);
         cluster.wait("the others to go on", is_behind).await?;
-        cluster.signal(follower, "CONT")?;
+        cluster.signal(follower, Signal::CONT)?;
         sleep(RECOVERY_TIME).await;
     }
     check_history(&cluster, recording).await

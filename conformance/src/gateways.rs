@@ -3,6 +3,7 @@
 use std::{net::SocketAddr, process::Command};
 
 use anyhow::Context as _;
+use rustix::process::Signal;
 use tempfile::TempDir;
 use tonic::transport::Channel;
 
@@ -58,12 +59,12 @@ impl Gateway {
 
     /// Pauses the process until [`Gateway::resume`].
     pub fn pause(&self) -> anyhow::Result<()> {
-        self.process.signal("STOP")
+        self.process.signal(Signal::STOP)
     }
 
     /// Continues a paused process.
     pub fn resume(&self) -> anyhow::Result<()> {
-        self.process.signal("CONT")
+        self.process.signal(Signal::CONT)
     }
 
     /// Waits until the gateway answers from its mirror.

@@ -14,6 +14,7 @@ use forebay_proto::etcdserverpb::{
     PutRequest, lease_client::LeaseClient,
 };
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
+use rustix::process::Signal;
 use tokio::{
     task::JoinSet,
     time::{sleep, timeout},
@@ -119,9 +120,9 @@ pub async fn renew_during_elections(cycles: usize, seed: u64) -> anyhow::Result<
             sleep(RECOVERY_TIME).await;
             cluster.restart_as(leader, TargetKind::Server).await?;
         } else {
-            cluster.signal(leader, "STOP")?;
+            cluster.signal(leader, Signal::STOP)?;
             sleep(Duration::from_millis(rng.random_range(500..4000))).await;
-            cluster.signal(leader, "CONT")?;
+            cluster.signal(leader, Signal::CONT)?;
             sleep(RECOVERY_TIME).await;
         }
     }

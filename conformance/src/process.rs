@@ -10,6 +10,7 @@ use std::{
 
 use anyhow::{Context as _, bail, ensure};
 use forebay_loadtest::process::KillOnDrop;
+use rustix::process::Signal;
 
 use crate::http;
 
@@ -75,15 +76,13 @@ impl Process {
 
     /// Sends SIGTERM, and waits until the process has exited.
     pub(crate) async fn terminate(&mut self) -> anyhow::Result<()> {
-        self.signal("TERM")?;
+        self.signal(Signal::TERM)?;
         self.wait_for_exit().await.map(drop)
     }
 
-    /// Sends a signal such as `TERM` to the process.
-    pub(crate) fn signal(&self, signal: &str) -> anyhow::Result<()> {
-        let status = Command::new("kill").args(["-s", signal, &self.child.id().to_string()]).status()?;
-        ensure!(status.success(), "cannot signal {:?}", self.command);
-        Ok(())
+    /// Sends a signal to the process.
+    pub(crate) fn signal(&self, signal: Signal) -> anyhow::Result<()> {
+        self.child.signal(signal).with_context(|| format!("cannot signal {:?}", self.command))
     }
 
     pub(crate) fn id(&self) -> u32 {

@@ -3,6 +3,7 @@
 use std::{path::Path, process::ExitStatus};
 
 use anyhow::{Context as _, ensure};
+use rustix::process::Signal;
 
 use super::Cluster;
 use crate::{
@@ -57,7 +58,7 @@ impl Cluster {
     }
 
     /// Sends a signal to a member.
-    pub fn signal(&self, member: usize, signal: &str) -> anyhow::Result<()> {
+    pub fn signal(&self, member: usize, signal: Signal) -> anyhow::Result<()> {
         self.members[member].process.as_ref().context("it runs")?.signal(signal)
     }
 

@@ -10,6 +10,7 @@ use anyhow::{Context as _, ensure};
 use forebay_proto::etcdserverpb::SnapshotRequest;
 use futures::future::join_all;
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng, seq::IndexedRandom as _};
+use rustix::process::Signal;
 
 use super::{
     actions::{Action, ActionGenerator},
@@ -180,7 +181,7 @@ impl History {
         self.events.push(format!("leader {leader} is cut off and killed, and comes back later"));
         let followers: Vec<usize> = self.running_members().into_iter().filter(|member| *member != leader).collect();
         for follower in &followers {
-            self.cluster.signal(*follower, "STOP")?;
+            self.cluster.signal(*follower, Signal::STOP)?;
         }
         let node = &self.cluster.members[leader];
         let writes = (0..ISOLATED_WRITES).map(|n| async move {
@@ -190,7 +191,7 @@ impl History {
         join_all(writes).await;
         self.cluster.kill(leader);
         for follower in &followers {
-            self.cluster.signal(*follower, "CONT")?;
+            self.cluster.signal(*follower, Signal::CONT)?;
         }
         self.cluster.leader().await?;
         self.sender.set_members(self.cluster.running()).await?;

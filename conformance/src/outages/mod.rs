@@ -24,6 +24,7 @@ use forebay_proto::{
     v3lockpb::{LockRequest, lock_client::LockClient},
 };
 use futures::{StreamExt as _, stream};
+use rustix::process::Signal;
 use tokio::{sync::mpsc, time::timeout};
 use tonic::{Code, Request, Streaming, transport::Channel};
 
@@ -98,8 +99,8 @@ fn fail(cluster: &mut Cluster, members: &[usize], outage: Outage) -> anyhow::Res
     for &member in members {
         match outage {
             Outage::Killed => cluster.kill(member),
-            Outage::Frozen => cluster.signal(member, "STOP")?,
-            Outage::Stopping => cluster.signal(member, "TERM")?,
+            Outage::Frozen => cluster.signal(member, Signal::STOP)?,
+            Outage::Stopping => cluster.signal(member, Signal::TERM)?,
             Outage::CutOff => {}
         }
     }

@@ -15,6 +15,7 @@ use forebay_loadtest::process::{anonymous_of, cpu_of, free_address, peak_anonymo
 use forebay_proto::etcdserverpb::{
     MemberListRequest, SnapshotRequest, cluster_client::ClusterClient, maintenance_client::MaintenanceClient,
 };
+use rustix::process::Signal;
 use tempfile::TempDir;
 
 pub use self::kind::{TargetKind, require};
@@ -191,7 +192,7 @@ impl Target {
     }
 
     /// Sends a signal such as `STOP` to the member.
-    pub fn signal(&self, signal: &str) -> anyhow::Result<()> {
+    pub fn signal(&self, signal: Signal) -> anyhow::Result<()> {
         self.member_process.signal(signal)
     }
 

@@ -377,14 +377,14 @@ async fn a_compaction_does_not_end_a_mirror_that_is_still_copying() -> anyhow::R
     let _mirror = KillOnDrop(spawn(&from.url(), &["make-mirror", &to.url()])?);
     let has = async |key: &str| anyhow::Ok(!to.get(key, false).await?.kvs.is_empty());
     destination.wait("the first key", async |_| has("key0000").await).await?;
-    destination.signal(0, "STOP")?;
+    destination.signal(0, Signal::STOP)?;
     sleep(Duration::from_secs(2)).await;
     from.put("other", "changed").await?;
     from.put("forebay/quota/guard", "").await?;
     let revision = from.put("last", "changed").await?;
     sleep(Duration::from_secs(1)).await;
     from.kv().compact(CompactionRequest { revision, physical: true }).await?;
-    destination.signal(0, "CONT")?;
+    destination.signal(0, Signal::CONT)?;
     destination.wait("the last change", async |_| has("last").await).await?;
     assert!(has("other").await? && has(&format!("key{}", KEYS - 1)).await?);
     assert!(!has("forebay/gateways/policy/1").await? && !has("forebay/quota/guard").await?, "they are of one cluster");

@@ -16,6 +16,7 @@ use forebay_conformance::{
     target::{NAME, Target, TargetKind, require},
 };
 use forebay_loadtest::process::{KillOnDrop, free_address};
+use rustix::process::Signal;
 
 use crate::{for_each_installed, harness::tests, within};
 
@@ -121,7 +122,7 @@ async fn commands_change_nothing(kind: TargetKind) -> anyhow::Result<()> {
         fs::write(target.data_dir().join("member").join(leftover), "half a file")?;
     }
     // A paused member keeps its locks, and changes no files.
-    target.signal("STOP")?;
+    target.signal(Signal::STOP)?;
     let before = state(&target.data_dir())?;
     let log = target.scratch().join("command.log");
     for (args, changes) in commands(&target)? {
@@ -132,7 +133,7 @@ async fn commands_change_nothing(kind: TargetKind) -> anyhow::Result<()> {
         let is_restore = args.contains(&"restore".to_owned());
         ensure!(!changes || is_restore || output.contains("locked by another process"), "{args:?}:\n{output}");
     }
-    target.signal("CONT")?;
+    target.signal(Signal::CONT)?;
     assert_eq!(content(&target).await?, expected);
     write(&target, "after").await?;
     Ok(())

@@ -14,6 +14,7 @@ use forebay_proto::{
 };
 use http_body_util::{BodyExt as _, Full};
 use prost::Message as _;
+use rustix::process::Signal;
 use tonic::{body::Body, codegen::http};
 use tower::ServiceExt as _;
 
@@ -116,9 +117,9 @@ async fn a_damaged_page_fails_only_the_requests_that_need_it() -> anyhow::Result
         put_all(&kv, (0..COUNT).map(key), VALUE_BYTES).await?;
         target.stop().await?;
         target.restart_as(TargetKind::Server, &[LIMIT]).await?;
-        target.signal("STOP")?;
+        target.signal(Signal::STOP)?;
         damage(&target.data_dir())?;
-        target.signal("CONT")?;
+        target.signal(Signal::CONT)?;
 
         let channel = session::connect(&target).await?;
         for at in DAMAGED {
@@ -150,9 +151,9 @@ async fn a_member_with_unreadable_values_heals_from_the_others() -> anyhow::Resu
         cluster.agree().await?;
         cluster.stop(damaged).await?;
         cluster.restart_as(damaged, TargetKind::Server).await?;
-        cluster.signal(damaged, "STOP")?;
+        cluster.signal(damaged, Signal::STOP)?;
         damage(&cluster.data_dir(damaged))?;
-        cluster.signal(damaged, "CONT")?;
+        cluster.signal(damaged, Signal::CONT)?;
         assert_names_the_page(&cluster.members[damaged].get(&key(DAMAGED[2]), true).await.unwrap_err());
 
         cluster.stop(damaged).await?;
