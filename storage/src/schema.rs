@@ -3,6 +3,9 @@
 //! Functions for writing return a [`Value`]. Functions for reading take a read transaction and return typed data.
 
 mod auth;
+mod hashes;
+mod lost_data;
+mod revision_key;
 mod status;
 
 use std::fmt::Write as _;
@@ -17,6 +20,9 @@ use crate::{
 };
 
 pub use auth::{Auth, auth_enabled, auth_revision, read_auth, read_auth_revision, role, user};
+pub use hashes::{hash, hash_as_dumped, snapshot_hash};
+pub use lost_data::{check_last_written, lost_bucket};
+pub use revision_key::RevisionKey;
 pub use status::{Status, read_status};
 
 /// All versions of all keys, by revision.
@@ -119,77 +125,6 @@ pub fn create(txn: &mut WriteTxn<'_>) -> db::Result<()> {
         Value::new(AUTH, AUTH_REVISION, 1u64.to_be_bytes()).put(txn)?;
     }
     Ok(())
-}
-
-/// Returns a bucket that is missing although the file was in use.
-///
-/// Every release since 3.4 creates all buckets at the first start, before it writes data to them. So a file with data
-/// and without one of the buckets is damaged. etcd 3.7 creates missing buckets again and continues without the lost
-/// keys, or without auth.
-///
-/// A file may lack all three buckets of the membership together, because `etcdctl backup` of 3.4 deletes them.
-pub fn lost_bucket(txn: &ReadTxn) -> Result<Option<&'static [u8]>, Error> {
-    let is_present = |name| txn.bucket(name).map(|bucket| bucket.is_some());
-    let holds_something = |name| match txn.bucket(name)? {
-        Some(bucket) => bucket.cursor().next_entry().map(|entry| entry.is_some()),
-        None => Ok(false),
-    };
-    let mut is_used = read_applied(txn)?.0 > 0;
-    for name in BUCKETS.into_iter().filter(|name| ![META, AUTH].contains(name)) {
-        is_used = is_used || holds_something(name)?;
-    }
-    let mut missing = Vec::new();
-    for name in BUCKETS.into_iter().filter(|_| is_used) {
-        if !is_present(name)? {
-            missing.push(name);
-        }
-    }
-    let membership = [CLUSTER, MEMBERS, MEMBERS_REMOVED];
-    if membership.iter().all(|name| missing.contains(name)) {
-        missing.retain(|name| !membership.contains(name));
-    }
-    Ok(missing.first().copied())
-}
-
-/// A key in bucket [`KEY`]: the main and the sub revision, big-endian, with `_` between them. A tombstone's key ends
-/// with `t`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct RevisionKey {
-    bytes: [u8; 18],
-    len: usize,
-}
-
-impl RevisionKey {
-    /// Creates the key for a revision.
-    pub fn new(main: i64, sub: i64, tombstone: bool) -> RevisionKey {
-        let mut bytes = [b'_'; 18];
-        bytes[..8].copy_from_slice(&main.to_be_bytes());
-        bytes[9..17].copy_from_slice(&sub.to_be_bytes());
-        bytes[17] = b't';
-        RevisionKey { bytes, len: if tombstone { 18 } else { 17 } }
-    }
-
-    /// Returns the main revision, the sub revision, and true if the key belongs to a tombstone.
-    pub fn parse(key: &[u8]) -> Option<(i64, i64, bool)> {
-        let tombstone = match key.get(17..)? {
-            [] => false,
-            [b't'] => true,
-            _ => return None,
-        };
-        let number = |at: usize| key[at..].first_chunk().copied().map(i64::from_be_bytes);
-        if key[8] != b'_' {
-            return None;
-        }
-        Some((number(0)?, number(9)?, tombstone))
-    }
-}
-
-impl std::ops::Deref for RevisionKey {
-    type Target = [u8];
-
-    fn deref(&self) -> &[u8] {
-        &self.bytes[..self.len]
-    }
 }
 
 /// The index and term of the last applied entry.
@@ -333,26 +268,6 @@ pub fn read_compactions(txn: &ReadTxn) -> Result<(Option<i64>, Option<i64>), Err
     Ok((read(SCHEDULED_COMPACTION)?, read(FINISHED_COMPACTION)?))
 }
 
-/// Fails if the last revision written to bucket [`KEY`] is missing and no compaction removed it.
-///
-/// This happens if a disk reported a write as done and lost it. The file is then in an older state: every page is
-/// valid, and the data equals that of other members up to the file's last revision.
-pub fn check_last_written(txn: &ReadTxn) -> Result<(), Error> {
-    let Some(value) = get(txn, META, LAST_WRITTEN)? else { return Ok(()) };
-    let revision = |key: &[u8]| RevisionKey::parse(key).map(|(main, sub, _)| (main, sub));
-    let written = revision(&value).ok_or_else(|| malformed(META, LAST_WRITTEN, "a revision"))?;
-    let last = match txn.bucket(KEY)? {
-        Some(keys) => keys.last()?.and_then(|(key, _)| revision(&key)),
-        None => None,
-    };
-    let (scheduled, finished) = read_compactions(txn)?;
-    if last >= Some(written) || scheduled.max(finished) >= Some(written.0) {
-        return Ok(());
-    }
-    let (main, _) = last.unwrap_or_default();
-    Err(Error::Lost { written: written.0, last: main })
-}
-
 /// The version of the schema. Files before 3.6 have none.
 pub fn read_storage_version(txn: &ReadTxn) -> Result<Option<String>, Error> {
     let Some(value) = get(txn, META, STORAGE_VERSION)? else { return Ok(None) };
@@ -422,45 +337,12 @@ fn values<T>(
     }
 }
 
-/// The hash that Maintenance.Hash returns. It covers the names and contents of all buckets, except for keys that may
-/// differ between members with the same data.
-pub fn hash(txn: &ReadTxn) -> db::Result<u32> {
-    const MAY_DIFFER: [&[u8]; 4] = [CONSISTENT_INDEX, TERM, STORAGE_VERSION, LAST_WRITTEN];
-    hash_with(txn, |bucket, key| bucket == META && MAY_DIFFER.contains(&key))
-}
-
-/// The hash that `etcd-dump-db hash` prints. It equals [`hash`], except that it includes our own keys.
-pub fn hash_as_dumped(txn: &ReadTxn) -> db::Result<u32> {
-    const MAY_DIFFER: [&[u8]; 3] = [CONSISTENT_INDEX, TERM, STORAGE_VERSION];
-    hash_with(txn, |bucket, key| bucket == META && MAY_DIFFER.contains(&key))
-}
-
-/// The hash that `etcdutl snapshot status` prints. It covers the names and contents of all buckets.
-pub fn snapshot_hash(txn: &ReadTxn) -> db::Result<u32> {
-    hash_with(txn, |_, _| false)
-}
-
-fn hash_with(txn: &ReadTxn, left_out: impl Fn(&[u8], &[u8]) -> bool) -> db::Result<u32> {
-    let mut hash = 0;
-    for name in txn.buckets()? {
-        hash = crc32c::crc32c_append(hash, &name);
-        let Some(bucket) = txn.bucket(&name)? else { continue };
-        bucket.for_each(|key, value| {
-            if !left_out(&name, key) {
-                hash = crc32c::crc32c_append(hash, key);
-                hash = crc32c::crc32c_append(hash, value);
-            }
-        })?;
-    }
-    Ok(hash)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::db::{Db, Options};
 
-    fn scratch() -> (tempfile::TempDir, Db) {
+    pub(super) fn scratch() -> (tempfile::TempDir, Db) {
         let dir = tempfile::tempdir().unwrap();
         let db = Db::open(dir.path().join("db"), Options::default()).unwrap();
         let mut txn = db.begin_write().unwrap();
@@ -479,44 +361,6 @@ mod tests {
         assert_eq!(read_conf_state(&txn).unwrap(), None);
         assert!(!read_auth_enabled(&txn).unwrap());
         assert_eq!(read_membership(&txn).unwrap(), Membership::default());
-    }
-
-    #[test]
-    fn k13_the_loss_of_the_last_written_keys_is_detected() {
-        let (_dir, db) = scratch();
-        let change = |change: &dyn Fn(&mut WriteTxn<'_>)| {
-            let mut txn = db.begin_write().unwrap();
-            change(&mut txn);
-            txn.commit().unwrap();
-            check_last_written(&db.begin_read())
-        };
-        let keys = [(5, 0), (6, 0), (6, 1)].map(|(main, sub)| RevisionKey::new(main, sub, sub == 1));
-        let all = change(&|txn| {
-            keys.iter().for_each(|key| txn.bucket(KEY).unwrap().put(key, b"").unwrap());
-            last_written(&keys[2]).put(txn).unwrap();
-        });
-        assert!(all.is_ok(), "{all:?}");
-        let without = |count: usize| {
-            change(&move |txn| {
-                let mut bucket = txn.bucket(KEY).unwrap();
-                keys[keys.len() - count..].iter().for_each(|key| _ = bucket.delete(key).unwrap());
-            })
-        };
-        assert!(matches!(without(1), Err(Error::Lost { written: 6, last: 6 })));
-        assert!(matches!(without(2), Err(Error::Lost { written: 6, last: 5 })));
-        assert!(matches!(without(3), Err(Error::Lost { written: 6, last: 0 })));
-        assert!(matches!(change(&|txn| assert!(txn.delete_bucket(KEY).unwrap())), Err(Error::Lost { .. })));
-        // A revision that a compaction removed, or a later one in the file, is no reason for an error.
-        assert!(change(&|txn| scheduled_compaction(6).put(txn).unwrap()).is_ok());
-        let later = RevisionKey::new(7, 0, false);
-        assert!(
-            change(&|txn| {
-                scheduled_compaction(5).put(txn).unwrap();
-                create(txn).unwrap();
-                txn.bucket(KEY).unwrap().put(&later, b"").unwrap();
-            })
-            .is_ok()
-        );
     }
 
     #[test]
@@ -561,17 +405,6 @@ mod tests {
         assert_eq!(membership.members, [record]);
         assert_eq!(membership.removed, [0xab]);
         assert_eq!(membership.cluster_version.as_deref(), Some("3.7.0"));
-    }
-
-    #[test]
-    fn revision_keys_read_back_and_nothing_else_does() {
-        for (main, sub, tombstone) in [(1, 0, false), (i64::MAX, 7, true)] {
-            assert_eq!(RevisionKey::parse(&RevisionKey::new(main, sub, tombstone)), Some((main, sub, tombstone)));
-        }
-        for key in [&b""[..], b"12345678_1234567", b"12345678_12345678x", b"12345678-12345678", b"12345678_12345678tt"]
-        {
-            assert_eq!(RevisionKey::parse(key), None, "{key:?}");
-        }
     }
 
     #[test]
