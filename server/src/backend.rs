@@ -6,6 +6,7 @@
 
 pub(crate) mod files;
 pub(crate) mod load;
+mod ops;
 pub(crate) mod state;
 
 use std::{
@@ -21,16 +22,16 @@ use std::{
     time::{Duration, Instant},
 };
 
-use bytes::Bytes;
-use forebay_keyspace::{Batch, Revision, Version};
+use forebay_keyspace::Version;
 use forebay_storage::{
-    db::{self, BucketMut, Db, SnapshotReader},
+    db::{self, Db, SnapshotReader},
     failpoint::{Point, reach},
     schema,
 };
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use tonic::Status;
 
+pub use self::ops::BackendOp;
 use crate::{AllocatorControl, metrics::BackendMetrics, raft::panic_text};
 
 /// The maximum number of changes that wait for the file. When it is reached, apply waits. With a large value, apply
@@ -47,19 +48,6 @@ const THROTTLE_PAUSE: Duration = Duration::from_millis(50);
 
 /// After this time without changes, the writer returns the memory of its buffers.
 const IDLE: Duration = Duration::from_secs(1);
-
-/// A change of the db file.
-#[derive(Clone, Debug)]
-pub enum BackendOp {
-    /// New versions of keys.
-    Batch(Arc<Batch>),
-    /// Versions that a compaction removed. The flag is true for a tombstone.
-    Compacted(Vec<(Revision, bool)>),
-    /// A new value in another bucket.
-    Put(schema::Value),
-    /// The deletion of a value in another bucket.
-    Delete { bucket: &'static [u8], key: Vec<u8> },
-}
 
 /// Defines how often changes are committed.
 #[derive(Clone, Copy, Debug)]
@@ -391,25 +379,6 @@ fn unknown(error: impl std::fmt::Display) -> Status {
     Status::unknown(error.to_string())
 }
 
-impl BackendOp {
-    /// The number of values in the file that this changes.
-    fn changes(&self) -> usize {
-        match self {
-            BackendOp::Batch(batch) => batch.changes.len(),
-            BackendOp::Compacted(revisions) => revisions.len(),
-            BackendOp::Put(_) | BackendOp::Delete { .. } => 1,
-        }
-    }
-
-    /// The number of bytes of keys and values that this adds to the file. Other buckets are small and do not count.
-    fn bytes(&self) -> usize {
-        match self {
-            BackendOp::Batch(batch) => batch.changes.iter().map(|change| change.version.record().len()).sum(),
-            BackendOp::Compacted(_) | BackendOp::Put(_) | BackendOp::Delete { .. } => 0,
-        }
-    }
-}
-
 impl BackendWriter {
     fn run(&self, allocator: AllocatorControl) {
         while self.wait(allocator.release) {
@@ -462,7 +431,7 @@ impl BackendWriter {
         if written.is_ok() {
             // From now on, the size of the file includes these bytes.
             self.unwritten.fetch_sub(bytes as u64, Ordering::Relaxed);
-            let last = last_version(&ops).map_or(0, Version::mod_revision);
+            let last = ops::last_version(&ops).map_or(0, Version::mod_revision);
             self.committed_revision.fetch_max(last, Ordering::Relaxed);
         }
         // Free the batches before taking the lock, so that no other thread waits for this.
@@ -502,35 +471,7 @@ impl BackendWriter {
     fn write(&self, ops: &[BackendOp], index: u64, term: u64) -> Result<(), db::Error> {
         let start = Instant::now();
         let mut txn = self.db.begin_write()?;
-        {
-            let mut keys = txn.bucket(schema::KEY)?;
-            // Revisions are written in ascending order, so pages can be filled almost completely.
-            keys.set_fill(db::APPEND_FILL);
-            for op in ops {
-                match op {
-                    BackendOp::Batch(batch) => put_versions(&mut keys, batch)?,
-                    BackendOp::Compacted(revisions) => {
-                        for (revision, tombstone) in revisions {
-                            keys.delete(&schema::RevisionKey::new(revision.main, revision.sub, *tombstone))?;
-                        }
-                    }
-                    BackendOp::Put(_) | BackendOp::Delete { .. } => {}
-                }
-            }
-        }
-        for op in ops {
-            match op {
-                BackendOp::Put(value) => value.put(&mut txn)?,
-                BackendOp::Delete { bucket, key } => {
-                    txn.bucket(bucket)?.delete(key)?;
-                }
-                BackendOp::Batch(_) | BackendOp::Compacted(_) => {}
-            }
-        }
-        let last = last_version(ops).map(revision_key);
-        for value in schema::applied(index, term).into_iter().chain(last.map(|key| schema::last_written(&key))) {
-            value.put(&mut txn)?;
-        }
+        ops::write(&mut txn, ops, index, term)?;
         let spilled = start.elapsed();
         txn.commit()?;
         let committed = start.elapsed();
@@ -539,40 +480,6 @@ impl BackendWriter {
         self.metrics.commit_seconds.observe(committed.as_secs_f64());
         Ok(())
     }
-}
-
-/// The last version of a key that these changes add.
-fn last_version(ops: &[BackendOp]) -> Option<&Version> {
-    ops.iter().rev().find_map(|op| match op {
-        BackendOp::Batch(batch) => batch.changes.last().map(|change| &change.version),
-        _ => None,
-    })
-}
-
-fn revision_key(version: &Version) -> schema::RevisionKey {
-    let revision = version.revision();
-    schema::RevisionKey::new(revision.main, revision.sub, version.is_tombstone())
-}
-
-/// The bytes of a version, as the db file stores them.
-struct Record(Version);
-
-impl AsRef<[u8]> for Record {
-    fn as_ref(&self) -> &[u8] {
-        self.0.record()
-    }
-}
-
-fn put_versions(keys: &mut BucketMut<'_>, batch: &Batch) -> Result<(), db::Error> {
-    /// Sharing takes an allocation, which costs more than copying a shorter record.
-    const SHARED_BYTES_MIN: usize = 2 << 10;
-    for version in batch.changes.iter().map(|change| &change.version) {
-        match version.record() {
-            record if record.len() < SHARED_BYTES_MIN => keys.put(&revision_key(version), record)?,
-            _ => keys.put_shared(&revision_key(version), Bytes::from_owner(Record(version.clone())))?,
-        }
-    }
-    Ok(())
 }
 
 #[cfg(test)]
