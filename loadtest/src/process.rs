@@ -2,6 +2,7 @@
 
 use std::{
     fs::{self, File},
+    io,
     net::{SocketAddr, TcpStream},
     path::{Path, PathBuf},
     process::{Command, Stdio},
@@ -10,6 +11,7 @@ use std::{
 
 use anyhow::{Context as _, bail};
 pub use forebay_etcd_binaries::{KillOnDrop, etcd_binary, free_address};
+use rustix::process::Signal;
 
 use crate::separate_cores;
 
@@ -49,6 +51,11 @@ impl Process {
     /// Returns the process ID.
     pub fn id(&self) -> u32 {
         self.child.id()
+    }
+
+    /// Sends a signal to the process.
+    pub fn signal(&self, signal: Signal) -> io::Result<()> {
+        self.child.signal(signal)
     }
 
     /// Returns the user and system CPU time so far.

@@ -14,6 +14,7 @@ use forebay_conformance::{
     peers::{self, Release},
     target::{Target, TargetKind, require},
 };
+use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
 use crate::{harness::tests, within};
@@ -202,7 +203,7 @@ async fn a_run_that_ends_early_reports_what_it_measured() -> anyhow::Result<()> 
             while metric(&target, PUTS).await? < 125 {
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
-            ensure!(Command::new("kill").args(["-TERM", &load.id().to_string()]).status()?.success());
+            kill_process(Pid::from_child(&load), Signal::TERM)?;
             let output = load.wait_with_output()?;
             ensure!(output.status.signal() == Some(15) && output.stderr.is_empty(), "{output:?}");
             let report: Value = serde_json::from_slice(&output.stdout)?;

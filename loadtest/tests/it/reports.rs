@@ -1,7 +1,6 @@
 //! Checks that reports agree with what really happened.
 
 use std::{
-    process::Command,
     sync::{Arc, atomic::Ordering},
     time::{Duration, Instant},
 };
@@ -17,6 +16,7 @@ use forebay_loadtest::{
     empty::Empty,
     process::{Process, free_address},
 };
+use rustix::process::Signal;
 
 fn plan(rate: &str, seconds: u64) -> Plan {
     let shape = LoadParameters {
@@ -104,16 +104,12 @@ async fn a_server_stall_shows_in_the_latencies() {
     let args = ["empty-server".to_owned(), address.to_string()];
     let program = env!("CARGO_BIN_EXE_versus");
     let server = Process::start(program.as_ref(), &args, address, scratch.path().join("log")).expect("it starts");
-    let signal = |name: &str| {
-        let sent = Command::new("kill").args([name, &server.id().to_string()]).status().expect("kill runs");
-        assert!(sent.success(), "{name}");
-    };
     let (plan, target) = (plan("500/s", 2), Target::at(address));
     let stall = async {
         tokio::time::sleep(Duration::from_millis(500)).await;
-        signal("-STOP");
+        server.signal(Signal::STOP).expect("it runs");
         tokio::time::sleep(Duration::from_secs(1)).await;
-        signal("-CONT");
+        server.signal(Signal::CONT).expect("it runs");
     };
     let (measured, ()) = tokio::join!(run(&plan, &target), stall);
     let latencies = &measured.all.series["put"];
@@ -133,8 +129,7 @@ async fn timeouts_count_in_the_percentiles_but_not_as_responses() {
     let server = Process::start(program.as_ref(), &args, address, scratch.path().join("log")).expect("it starts");
     let stall = async {
         tokio::time::sleep(Duration::from_millis(500)).await;
-        let sent = Command::new("kill").args(["-STOP", &server.id().to_string()]).status().expect("kill runs");
-        assert!(sent.success());
+        server.signal(Signal::STOP).expect("it runs");
     };
     let plan = Plan { timeout: Duration::from_secs(1), clients: 50, ..plan("200/s", 1) };
     let target = Target::at(address);
