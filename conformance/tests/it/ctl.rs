@@ -171,6 +171,10 @@ async fn a_log_gets_the_reason_why_there_is_no_connection() -> anyhow::Result<()
     let url = target.url();
     let expected = format!("Warning: cannot connect to {url}: connection refused\nError: context deadline exceeded\n");
     assert_eq!(run(&url, &["get", "key", "--command-timeout=2s"], "")?, (Some(1), expected));
+    // A long deadline must not look like a long defragmentation.
+    let (_, printed) = run(&url, &["defrag", "--command-timeout=6s"], "")?;
+    let warning = format!("Warning: cannot connect to {url}: connection refused; still trying\n");
+    assert!(printed.starts_with(&warning), "{printed}");
     Ok(())
 }
 

@@ -32,6 +32,8 @@ pub type Dial = Arc<dyn Fn(String) -> BoxFuture<'static, io::Result<Box<dyn Conn
 
 /// Time limit for one attempt to connect.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
+/// After this time without a connection, a command with a later deadline says why it waits. It is the default deadline.
+const SILENT_WAIT_MAX: Duration = Duration::from_secs(5);
 /// The first and the longest pause between attempts.
 const PAUSES: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(120));
 /// Limits the attempts if a server answers each connection and closes it at once.
@@ -79,7 +81,15 @@ impl Links {
     /// Returns the next working connection and its number. Waits if there is none.
     pub(super) async fn ready(&self, until: Option<Instant>) -> Result<(usize, Channel), Error> {
         let mut states = self.states.clone();
-        let any = states.wait_for(|states| states.iter().any(|link| matches!(link, Link::Up(..))));
+        let is_any_up = |states: &Vec<Link>| states.iter().any(|link| matches!(link, Link::Up(..)));
+        if until.is_some_and(|until| until > Instant::now() + SILENT_WAIT_MAX)
+            && timeout(SILENT_WAIT_MAX, states.wait_for(is_any_up)).await.is_err()
+        {
+            for reason in self.reasons().as_deref().unwrap_or("any endpoint: no answer").lines() {
+                screen::print_error(&format!("Warning: cannot connect to {reason}; still trying"));
+            }
+        }
+        let any = states.wait_for(is_any_up);
         match within(until, any).await {
             Ok(Ok(states)) => {
                 let count = states.len();

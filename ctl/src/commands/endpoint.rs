@@ -184,7 +184,7 @@ pub async fn defragment(call: Rc<Call>) -> CommandResult {
             Err(error) => {
                 has_failed = true;
                 screen::print_error(&format!("Failed to defragment etcd member[{endpoint}]. took {took}. ({error})"));
-                if matches!(error, Error::Deadline { .. }) {
+                if matches!(error, Error::Deadline { because: None }) {
                     screen::print_hint("The member goes on with it. --command-timeout says how long to wait.");
                 }
             }
