@@ -146,6 +146,13 @@ pub(crate) async fn begins_before_3_5(member: &Member) -> bool {
     })
 }
 
+/// Returns true if every member reports soon that it runs a later minor version. The leader would then never carry out
+/// a downgrade from `version`.
+pub(super) async fn are_all_above(member: &Member, version: Version) -> bool {
+    let lowest = tokio::time::timeout(FIRST_LOOK, lowest_server(member)).await;
+    lowest.ok().flatten().is_some_and(|lowest| lowest.minor() > version)
+}
+
 /// Returns true if every member runs this minor version.
 pub(crate) async fn all_are(member: &Member, target: Version) -> bool {
     versions(member).await.iter().all(|(_, version)| version.is_some_and(|version| version.minor() == target))

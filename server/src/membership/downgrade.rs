@@ -60,6 +60,14 @@ impl Member {
         if self.downgrade_target().is_some() {
             return Err(Error::DowngradeInProcess.into());
         }
+        if current < Version::server().minor() && cluster_version::are_all_above(self, current).await {
+            tracing::warn!(
+                cluster_version = %current,
+                "refused a downgrade, because every member runs a newer release; replace them with the cluster's \
+                 version first"
+            );
+            return Err(Error::InvalidDowngradeTargetVersion.into());
+        }
         Ok((current, target))
     }
 

@@ -473,6 +473,21 @@ async fn a_downgrade_goes_one_version_down_and_is_cancelled() {
     .await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_downgrade_two_versions_below_all_members_is_refused() {
+    use downgrade_request::DowngradeAction::{Cancel, Enable};
+    let node = Node::with(|config| config.hold_cluster_version = true).await;
+    let downgrade = async |action: downgrade_request::DowngradeAction, version: &str| {
+        let wish = DowngradeRequest { action: action as i32, version: version.into() };
+        node.call::<DowngradeResponse>("/etcdserverpb.Maintenance/Downgrade", &wish).await
+    };
+    eventually("the cluster version", || async { node.member.cluster_version().as_deref() == Some("3.7.0") }).await;
+    downgrade(Enable, "3.6").await.unwrap();
+    eventually("the downgrade", || async { node.member.cluster_version().as_deref() == Some("3.6.0") }).await;
+    downgrade(Cancel, "").await.unwrap();
+    assert_eq!(refusal(downgrade(Enable, "3.5").await), error(Error::InvalidDowngradeTargetVersion));
+}
+
 /// Sends a request with this raw body to a member's peer port.
 async fn peer_request(url: &str, method: Method, path: &str, headers: &HeaderMap, body: Bytes) -> (StatusCode, String) {
     let uri: Uri = url.parse().unwrap();
