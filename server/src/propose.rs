@@ -23,18 +23,23 @@ use crate::{
     raft::{Proposal, QueueError, RaftHandle},
 };
 
+/// The log's text for a disk that has reached its reserve.
+pub(crate) const DISK_FULL: &str = "the disk is nearly full";
+
 impl Member {
     /// Fails if the backend quota, the disk or the memory has no room for a write of this size. Unless only memory is
     /// short, also raises the NOSPACE alarm and waits until it is raised. Memory may be short on this member alone.
     pub(crate) async fn check_space(&self, cost: u64) -> Result<(), Error> {
         self.memory().check_room()?;
         let fits = |quota| self.0.backend.size() + cost < quota;
-        if self.0.config.quota_backend_bytes.is_none_or(fits) && self.0.reserve.try_reserve(cost) {
-            return Ok(());
-        }
+        let shortage = match self.0.config.quota_backend_bytes.is_none_or(fits) {
+            true if self.0.reserve.try_reserve(cost) => return Ok(()),
+            true => DISK_FULL,
+            false => "database space exceeded",
+        };
         let member = self.clone();
         // Runs as a task of its own, because the client may cancel its request.
-        let _ = tokio::spawn(async move { member.raise_nospace().await }).await;
+        let _ = tokio::spawn(async move { member.raise_nospace(shortage).await }).await;
         Err(Error::NoSpace)
     }
 
@@ -142,19 +147,18 @@ impl Member {
         self.auth().authorize(caller, |rights| rights.request(request, &self.lessor()))
     }
 
-    /// Raises the NOSPACE alarm. Returns false if it was raised already or could not be raised.
-    pub(crate) async fn raise_nospace(&self) -> bool {
+    /// Raises the NOSPACE alarm. Logs the `shortage`, unless the alarm was raised already.
+    pub(crate) async fn raise_nospace(&self, shortage: &str) {
         let kind = AlarmType::Nospace as i32;
         let is_own_alarm = |alarm: &AlarmMember| alarm.member_id == self.id() && alarm.alarm == kind;
         if self.0.cluster.current().alarms.iter().any(is_own_alarm) {
-            return false;
+            return;
         }
         let alarm = AlarmRequest { action: AlarmAction::Activate as i32, member_id: self.id(), alarm: kind };
         let request = InternalRaftRequest { alarm: Some(alarm), ..Default::default() };
-        let raised = self.propose(&Caller::nobody(), request, self.internal_deadline()).await;
-        if let Err(status) = &raised {
-            tracing::warn!(error = status.message(), "failed to raise the NOSPACE alarm");
+        match self.propose(&Caller::nobody(), request, self.internal_deadline()).await {
+            Ok(_) => tracing::warn!("{shortage}; raised the NOSPACE alarm"),
+            Err(status) => tracing::warn!(error = status.message(), "failed to raise the NOSPACE alarm"),
         }
-        raised.is_ok()
     }
 }

@@ -13,13 +13,14 @@ const BYTES_MAX: u64 = 64 << 20;
 const COMPRESSED: [&[u8]; 3] = [b"\x1f\x8b", b"\xfd7zXZ", b"\x28\xb5\x2f\xfd"];
 
 /// Messages of etcd and Forebay that show a performance problem, and the name of the problem.
-const KNOWN_PROBLEMS: [(&str, &str); 8] = [
+const KNOWN_PROBLEMS: [(&str, &str); 9] = [
     ("took too long", "slow requests"),
     ("slow fdatasync", "slow disk"),
     ("this member is stalled", "slow disk"),
     ("sync duration of", "slow disk"),
     ("failed to send out heartbeat on time", "overload or slow disk"),
     ("database space exceeded", "no space"),
+    ("the disk is nearly full", "no space"),
     ("lost leader", "elections"),
     ("slow request", "slow requests"),
 ];

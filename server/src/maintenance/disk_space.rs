@@ -14,7 +14,7 @@ use forebay_storage::{
     disk::{Disk, Space},
 };
 
-use crate::member::Member;
+use crate::{member::Member, propose::DISK_FULL};
 
 /// The largest reserve in bytes.
 const RESERVE_MAX: u64 = 64 << 20;
@@ -102,8 +102,8 @@ pub(crate) async fn watch(member: Member) {
                 member.refresh_disk_reserve();
                 Ok(())
             });
-            if looked.await.is_ok() && member.0.reserve.is_short() && member.raise_nospace().await {
-                tracing::warn!("the disk is nearly full; raised the NOSPACE alarm");
+            if looked.await.is_ok() && member.0.reserve.is_short() {
+                member.raise_nospace(DISK_FULL).await;
             }
             tokio::time::sleep(INTERVAL).await;
         }
