@@ -93,7 +93,7 @@ pub(crate) struct AdmissionState {
     budgets: ObjectBudgets,
     byte_counts: ByteCounts,
     /// Quotas that the upstream enforces.
-    upstream_quotas: UpstreamQuotas,
+    pub(crate) upstream_quotas: UpstreamQuotas,
     /// The client for the gateway's own calls to the upstream.
     pub(crate) gateway_client: OnceLock<Arc<GatewayClient>>,
     /// Reads the keys that a caller of the operator's API names. It has only the rights that the operator has given.

@@ -30,6 +30,7 @@ struct Quota {
     #[serde(default)]
     bytes_uncounted: bool,
     shadow_refused: Option<u64>,
+    leftover_key: Option<String>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -61,7 +62,15 @@ pub fn quota(args: &[String]) -> Result<ExitCode, Problem> {
             quota.escape_debug()
         ));
     }
-    for Quota { quota, shadow_refused, .. } in &quotas.quotas {
+    for Quota { quota, shadow_refused, leftover_key, .. } in &quotas.quotas {
+        if let Some(key) = leftover_key {
+            print_error(&format!(
+                "warning: the cluster enforces quota {}, although this gateway's policy does not; to lift it, delete \
+                 the key {}\n",
+                quota.escape_debug(),
+                key.escape_debug()
+            ));
+        }
         if let Some(writes @ 1..) = shadow_refused {
             print_error(&format!(
                 "quota {} is in Shadow mode; writes that it would have refused: {writes}\n",

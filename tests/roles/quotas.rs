@@ -129,6 +129,42 @@ fn a_quota_in_shadow_mode_reports_its_refusals_on_a_gateway_and_a_warning_on_a_m
 }
 
 #[test]
+fn a_gateway_in_shadow_mode_reports_the_quotas_that_the_cluster_still_enforces() {
+    let scratch = tempfile::tempdir().unwrap();
+    let dir = scratch.path();
+    write_policy(dir, "hard: {objects: 2, bytes: 1000}");
+    let member = Role::member(dir, &dir.join("data"), "http", &[]);
+    let enforcing = gateway(dir, "enforcing", &member, "--policy=policy.yaml");
+    ctl(dir, &member, "put /a/1 v").unwrap();
+    wait_for_report(dir, &enforcing, r#""resource":"bytes""#);
+    drop(enforcing);
+
+    write_policy(dir, "mode: Shadow, hard: {objects: 5}");
+    let shadowing = gateway(dir, "shadowing", &member, "--policy=policy.yaml");
+    wait_for_report(dir, &shadowing, r#""leftoverKey":"forebay/quotas/policy""#);
+    ctl(dir, &member, "put /a/2 v").unwrap();
+    let table = forebay(dir, &format!("quota --output=csv --endpoint=127.0.0.1:{}", shadowing.port)).unwrap();
+    let objects: Vec<_> = table.lines().filter(|row| row.contains("objects")).collect();
+    assert_eq!(objects, ["small,/a/,objects,2,2,100,FULL"]);
+
+    ctl(dir, &member, "del forebay/quotas/policy").unwrap();
+    wait_for_report(dir, &shadowing, r#""mode":"Shadow""#);
+}
+
+#[test]
+fn a_member_logs_that_its_space_quota_is_used_up() {
+    let scratch = tempfile::tempdir().unwrap();
+    let dir = scratch.path();
+    let member = Role::member(dir, &dir.join("data"), "http", &["--quota-backend-bytes=1"]);
+    assert!(ctl(dir, &member, "put a v").unwrap_err().contains("database space exceeded"));
+    let began = Instant::now();
+    while !member.log_text().contains("database space exceeded; raised the NOSPACE alarm") {
+        assert!(began.elapsed() < WAIT_MAX, "{}", member.log_text());
+        std::thread::sleep(Duration::from_millis(100));
+    }
+}
+
+#[test]
 fn a_gateway_that_loses_its_permission_leaves_its_quota_to_the_cluster() {
     let scratch = tempfile::tempdir().unwrap();
     let dir = scratch.path();

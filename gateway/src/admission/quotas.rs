@@ -18,7 +18,7 @@ mod object_sizes;
 mod shadow_objects;
 mod stored_objects;
 mod superseded;
-pub(super) mod upstream_quotas;
+pub(crate) mod upstream_quotas;
 mod usage;
 
 use std::{

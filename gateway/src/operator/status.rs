@@ -6,7 +6,10 @@ use forebay_policies::{LevelId, Mode, RuleId};
 use serde_json::{Value, json};
 
 use crate::{
-    admission::{AdmissionState, quotas::BudgetUsage},
+    admission::{
+        AdmissionState,
+        quotas::{BudgetUsage, upstream_quotas::stored_key},
+    },
     clock::now,
     reporting::WINDOW,
 };
@@ -105,7 +108,8 @@ impl AdmissionState {
 
     pub(super) fn quota_status(&self, usage: Vec<BudgetUsage>) -> Value {
         let active_policy = self.active_policy.load();
-        let quotas = active_policy.policy.quotas.iter().map(|quota| {
+        let in_effect = self.upstream_quotas.in_effect(&active_policy.policy);
+        let quotas = in_effect.iter().map(|quota| {
             let is_shadow = quota.mode == Mode::Shadow;
             json!({
                 "quota": quota.name,
@@ -116,6 +120,7 @@ impl AdmissionState {
                 "hardObjectBytes": quota.hard.object_bytes,
                 "shadowRefused": is_shadow.then(|| self.metrics.shadow_refused_by_quota(&quota.name)),
                 "bytesUncounted": self.are_bytes_uncounted(quota),
+                "leftoverKey": self.upstream_quotas.is_leftover(&quota.name).then(|| stored_key(&active_policy.policy)),
             })
         });
         let quotas: Vec<Value> = quotas.collect();

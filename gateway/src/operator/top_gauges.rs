@@ -151,7 +151,7 @@ impl TopClientsCollector {
                 self.client_retry_after.with_label_values(&labels).set(after.as_secs_f64());
             }
         }
-        for quota in &self.shared.active_policy.load().policy.quotas {
+        for quota in &self.shared.upstream_quotas.in_effect(&self.shared.active_policy.load().policy) {
             let enforced = f64::from(quota.mode == Mode::Enforce);
             self.quota_enforced.with_label_values(&[&*quota.name]).set(enforced);
             let uncounted = f64::from(quota.mode == Mode::Enforce && self.shared.are_bytes_uncounted(quota));

@@ -4,7 +4,10 @@
 //! because an etcd may have replaced a member, or another gateway may have sent other quotas. The gateway enforces the
 //! quotas that the upstream does not.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, Once},
+    time::Duration,
+};
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
@@ -34,13 +37,15 @@ const DEFAULT_POLICY_NAME: &str = "policy";
 
 /// The quotas that the upstream has confirmed.
 #[derive(Default)]
-pub(in crate::admission) struct UpstreamQuotas {
+pub(crate) struct UpstreamQuotas {
     report: ArcSwap<QuotaReport>,
 }
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 struct QuotaReport {
     quotas: Vec<Quota>,
+    /// The quotas that the upstream enforces under the policy's name, although the policy enforces none.
+    leftover: Vec<Quota>,
     usage: Vec<BudgetUsage>,
     /// True if the upstream has responded that it takes no quotas from this gateway.
     is_declined: bool,
@@ -56,6 +61,17 @@ impl UpstreamQuotas {
     /// Returns true if the upstream enforced this quota when the gateway was last allowed to ask.
     pub(super) fn held_last(&self, quota: &Quota) -> bool {
         self.report.load().quotas.contains(quota)
+    }
+
+    /// Returns true if the upstream enforces a quota of this name, although the policy enforces none.
+    pub(crate) fn is_leftover(&self, name: &str) -> bool {
+        self.report.load().leftover.iter().any(|quota| quota.name == name)
+    }
+
+    /// Returns the quotas for the operator: those of the policy, unless a leftover one of the same name is in force.
+    pub(crate) fn in_effect(&self, policy: &Policy) -> Vec<Quota> {
+        let own = policy.quotas.iter().filter(|quota| !self.is_leftover(&quota.name));
+        own.chain(&self.report.load().leftover).cloned().collect()
     }
 
     /// The usage that the upstream reported last, for the operator.
@@ -75,7 +91,7 @@ impl UpstreamQuotas {
     /// Remembers the confirmed quotas, because the cluster enforces them whether or not the gateway may ask for them.
     fn record_denial(&self) {
         let quotas = self.report.load().quotas.clone();
-        self.report.store(Arc::new(QuotaReport { quotas, usage: Vec::new(), is_declined: true }));
+        self.report.store(Arc::new(QuotaReport { quotas, is_declined: true, ..QuotaReport::default() }));
     }
 
     fn record_response(&self, policy: &Policy, response: &HoldResponse) {
@@ -83,23 +99,43 @@ impl UpstreamQuotas {
             return self.clear(!response.held);
         }
         let confirmed = quotas_from_json(&response.quotas).unwrap_or_default();
-        let hard = |name: &str| confirmed.iter().find(|quota| quota.name == name).map(|quota| quota.hard);
-        let usage = response.usage.iter().filter_map(|usage| {
-            let hard = hard(&usage.quota)?;
-            let (quota, prefix): (Arc<str>, _) = (usage.quota.as_str().into(), usage.prefix.escape_ascii().to_string());
-            let row = |resource: &'static str, used: u64, hard: Option<u64>| {
-                Some(BudgetUsage { quota: Arc::clone(&quota), prefix: prefix.clone(), resource, used, hard: hard? })
-            };
-            Some([
-                row("objects", usage.objects, hard.objects),
-                row("bytes", usage.bytes, hard.bytes),
-                row("uncompactedBytes", usage.uncompacted_bytes, hard.uncompacted_bytes),
-            ])
-        });
-        let usage = usage.flatten().flatten().collect();
-        let quotas = enforced(policy).into_iter().filter(|quota| confirmed.contains(quota)).collect();
-        self.report.store(Arc::new(QuotaReport { quotas, usage, is_declined: false }));
+        let usage = usage_of(&confirmed, response);
+        let own = enforced(policy);
+        let leftover = if own.is_empty() { confirmed.clone() } else { Vec::new() };
+        let quotas = own.into_iter().filter(|quota| confirmed.contains(quota)).collect();
+        self.report.store(Arc::new(QuotaReport { quotas, leftover, usage, is_declined: false }));
     }
+
+    /// Asks for the usage now, because an operator who has just seen a refusal must not get the last poll's.
+    pub(super) async fn refresh_usage(&self, gateway_client: &GatewayClient, policy: &Policy) {
+        let asked = self.report.load_full();
+        if asked.is_declined || asked.quotas.is_empty() && asked.leftover.is_empty() {
+            return;
+        }
+        if let Ok(response @ HoldResponse { held: true, .. }) = send_quotas(gateway_client, policy, Bytes::new()).await
+        {
+            let usage = usage_of(&quotas_from_json(&response.quotas).unwrap_or_default(), &response);
+            // A poll that has ended meanwhile may have confirmed other quotas, so its report stays.
+            self.report.compare_and_swap(&asked, Arc::new(QuotaReport { usage, ..QuotaReport::clone(&asked) }));
+        }
+    }
+}
+
+/// Returns the usage of these quotas, with one row for each limit of a budget.
+fn usage_of(quotas: &[Quota], response: &HoldResponse) -> Vec<BudgetUsage> {
+    let usage = response.usage.iter().filter_map(|usage| {
+        let hard = quotas.iter().find(|quota| quota.name == usage.quota)?.hard;
+        let (quota, prefix): (Arc<str>, _) = (usage.quota.as_str().into(), usage.prefix.escape_ascii().to_string());
+        let row = |resource: &'static str, used: u64, hard: Option<u64>| {
+            Some(BudgetUsage { quota: Arc::clone(&quota), prefix: prefix.clone(), resource, used, hard: hard? })
+        };
+        Some([
+            row("objects", usage.objects, hard.objects),
+            row("bytes", usage.bytes, hard.bytes),
+            row("uncompactedBytes", usage.uncompacted_bytes, hard.uncompacted_bytes),
+        ])
+    });
+    usage.flatten().flatten().collect()
 }
 
 fn enforced(policy: &Policy) -> Vec<Quota> {
@@ -110,7 +146,7 @@ impl Admission {
     /// Sends the quotas to the upstream for as long as the future is polled.
     pub(crate) async fn announce_quotas(&self, gateway_client: &GatewayClient) {
         let mut last_sent: Option<String> = None;
-        let (mut has_looked_for_stored, mut has_warned) = (false, false);
+        let (mut may_have_leftover, leftover_warning, mut has_warned) = (true, Once::new(), false);
         loop {
             let active_policy = self.0.active_policy.load_full();
             let quotas = enforced(&active_policy.policy);
@@ -157,8 +193,9 @@ impl Admission {
                     }
                     Err(_) => {}
                 }
-            } else if !has_looked_for_stored && self.0.policy_text.lock().is_some() {
-                has_looked_for_stored = warn_about_stored_quotas(gateway_client, &active_policy.policy).await;
+            } else if may_have_leftover && self.0.policy_text.lock().is_some() {
+                may_have_leftover =
+                    self.poll_leftover_quotas(gateway_client, &active_policy.policy, &leftover_warning).await;
             }
             tokio::select! {
                 () = self.0.policy_changed.notified() => {}
@@ -166,23 +203,29 @@ impl Admission {
             }
         }
     }
-}
 
-/// Warns if the cluster enforces quotas under the name of a policy that enforces none. Returns false if the upstream
-/// is unavailable.
-async fn warn_about_stored_quotas(gateway_client: &GatewayClient, policy: &Policy) -> bool {
-    let response = match send_quotas(gateway_client, policy, Bytes::new()).await {
-        Ok(response) => response,
-        Err(status) => return status.code() != Code::Unavailable,
-    };
-    if quotas_from_json(&response.quotas).is_ok_and(|stored| !stored.is_empty()) {
-        tracing::warn!(
-            key = format!("{QUOTA_RECORDS}{}", stored_name(policy)),
-            "this gateway's policy enforces no quota, but the cluster still enforces stored ones; to lift them, delete \
-             the key"
-        );
+    /// Looks for stored quotas under the name of a policy that enforces none. Returns true if the gateway must ask
+    /// again: there are some, or the upstream is unavailable.
+    async fn poll_leftover_quotas(&self, gateway_client: &GatewayClient, policy: &Policy, warning: &Once) -> bool {
+        let stored = match send_quotas(gateway_client, policy, Bytes::new()).await {
+            Err(status) if status.code() == Code::Unavailable => return true,
+            answer => answer.ok().filter(|answer| quotas_from_json(&answer.quotas).is_ok_and(|all| !all.is_empty())),
+        };
+        match &stored {
+            Some(response) if response.held => self.0.upstream_quotas.record_response(policy, response),
+            _ => self.0.upstream_quotas.clear(false),
+        }
+        if stored.is_some() {
+            warning.call_once(|| {
+                tracing::warn!(
+                    key = stored_key(policy),
+                    "this gateway's policy enforces no quota, but the cluster still enforces stored ones; to lift \
+                     them, delete the key"
+                );
+            });
+        }
+        stored.is_some()
     }
-    true
 }
 
 /// Warns if a policy with enforced quotas gets another name. Other gateways may still use the old one, so its quotas
@@ -190,11 +233,16 @@ async fn warn_about_stored_quotas(gateway_client: &GatewayClient, policy: &Polic
 pub(crate) fn warn_if_renamed(old: &Policy, new: &Policy) {
     if stored_name(old) != stored_name(new) && !enforced(old).is_empty() {
         tracing::warn!(
-            key = format!("{QUOTA_RECORDS}{}", stored_name(old)),
+            key = stored_key(old),
             "the policy has a new name. A cluster of Forebay members still enforces the quotas of the old one; to lift \
              them, delete the key"
         );
     }
+}
+
+/// Returns the key under which a cluster stores the quotas of a policy.
+pub(crate) fn stored_key(policy: &Policy) -> String {
+    format!("{QUOTA_RECORDS}{}", stored_name(policy))
 }
 
 fn stored_name(policy: &Policy) -> &str {

@@ -11,7 +11,7 @@ use forebay_proto::{
     key_after,
     methods::RANGE,
 };
-use futures::future::join_all;
+use futures::future::{join, join_all};
 use tokio::time;
 use tonic::Status;
 
@@ -62,7 +62,8 @@ impl Admission {
             let own = active_policy.policy.quotas.iter().filter(|quota| !shared.upstream_quotas.holds(quota));
             // If the gateway may not read a quota's keys, the last known count is shown.
             let counts = own.map(|quota| shared.count_objects(gateway_client, quota));
-            let _ = time::timeout(COUNT_MAX, join_all(counts)).await;
+            let refresh = shared.upstream_quotas.refresh_usage(gateway_client, &active_policy.policy);
+            let _ = time::timeout(COUNT_MAX, join(join_all(counts), refresh)).await;
         }
         shared.count_bytes();
         shared.known_usage(&active_policy.policy)
@@ -81,6 +82,7 @@ impl AdmissionState {
             .into_iter()
             .filter(is_own)
             .chain(self.byte_counts.usage())
+            .filter(|budget| !self.upstream_quotas.is_leftover(&budget.quota))
             .chain(self.upstream_quotas.usage())
             .collect()
     }
