@@ -50,7 +50,8 @@ pub fn policy_status(args: &[String]) -> Result<String, Problem> {
     let status: PolicyStatus = parse_json(&text)?;
     let mut rules = Table::new(&["RULE", "MODE", "LEVEL", "ADMITTED", "REFUSED", "SHADOW REFUSED"]);
     let stale = if status.current { "" } else { " (the policy file is invalid; this is the last valid version)" };
-    rules.title = format!("policy {}{stale}", status.name);
+    let name = if status.name.is_empty() { "without a name" } else { &status.name };
+    rules.title = format!("policy {name}{stale}");
     for rule in status.rules {
         let counts = [rule.admitted, rule.refused, rule.shadow_refused].map(|count| count.to_string());
         let [admitted, refused, shadow] = counts;

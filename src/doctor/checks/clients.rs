@@ -176,7 +176,7 @@ pub(super) fn policy(facts: &Facts) -> Finding {
             skip("policy", "no policy file was given, and no endpoint is a local gateway", "forebay policy default")
         }
         (Some((_, policy)), _) => {
-            let name = policy["name"].as_str().unwrap_or_default();
+            let name = policy["name"].as_str().filter(|name| !name.is_empty()).unwrap_or("a policy without a name");
             pass("policy", format!("{name} is active, {} rules", policy["rules"].as_array().map_or(0, Vec::len)))
         }
     }

@@ -259,7 +259,7 @@ pub(super) fn disk_and_network(facts: &Facts) -> Vec<Finding> {
         (Some((endpoint, fsync)), commit) => {
             let commit = commit.map_or(0.0, |(_, commit)| commit);
             let evidence = format!(
-                "p99 since the start: WAL fsync up to {} (should be 10 ms), backend commit up to {} (25 ms)",
+                "p99 since the start: WAL fsync up to {} (aim: 10 ms), backend commit up to {} (aim: 25 ms)",
                 seconds(fsync),
                 seconds(commit)
             );
