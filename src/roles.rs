@@ -209,7 +209,7 @@ pub async fn gateway(config: GatewayConfig) -> anyhow::Result<RoleExit> {
         gateway_config.max_message_bytes,
         pool,
         addresses,
-        tls::upstream(upstream_tls.clone())?,
+        tls::upstream(&config, upstream_tls.clone())?,
         metrics.clone(),
     ));
     let gateway = Gateway::new(&gateway_config, upstream, metrics);

@@ -62,10 +62,8 @@ pub struct KeyPair {
 impl KeyPair {
     /// The common name of the certificate. Fails if the two files are not a usable pair.
     pub fn common_name(&self) -> Result<Option<String>, Error> {
-        // Only the pair shows that the two files are swapped.
-        certificates::key_pair(self, &rustls::crypto::aws_lc_rs::default_provider())?;
-        let chain = certificates::certificates(&self.certificate)?;
-        Ok(chain.first().and_then(identity::common_name))
+        let pair = certificates::key_pair(self, &rustls::crypto::aws_lc_rs::default_provider())?;
+        Ok(pair.cert.first().and_then(identity::common_name))
     }
 }
 

@@ -270,8 +270,12 @@ pub(super) fn upstream_options(config: &GatewayConfig) -> anyhow::Result<Option<
 }
 
 /// Returns the connector to the endpoints.
-pub(super) fn upstream(options: Option<ClientOptions>) -> anyhow::Result<Arc<dyn upstream::Connector>> {
+pub(super) fn upstream(
+    config: &GatewayConfig,
+    options: Option<ClientOptions>,
+) -> anyhow::Result<Arc<dyn upstream::Connector>> {
     let Some(options) = options else { return Ok(Arc::new(PlainConnector)) };
-    let connector = Connector::new(options).context("cannot set up TLS to the endpoints")?;
+    let new = if config.tls.upstream.allow_common_name { Connector::new } else { Connector::anonymous };
+    let connector = new(options).context("cannot set up TLS to the endpoints")?;
     Ok(Arc::new(TlsConnector(connector)))
 }

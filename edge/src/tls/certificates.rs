@@ -8,7 +8,7 @@ use rustls::{
         CertificateDer, CertificateRevocationListDer, PrivateKeyDer,
         pem::{self, PemObject},
     },
-    sign::{CertifiedKey, SingleCertAndKey},
+    sign::CertifiedKey,
 };
 use time::OffsetDateTime;
 
@@ -69,7 +69,7 @@ fn holds_key(labels: &[String]) -> bool {
 }
 
 /// Reads a certificate with its chain and its private key.
-pub(super) fn key_pair(pair: &KeyPair, provider: &CryptoProvider) -> Result<Arc<SingleCertAndKey>, Error> {
+pub(super) fn key_pair(pair: &KeyPair, provider: &CryptoProvider) -> Result<Arc<CertifiedKey>, Error> {
     let KeyPair { certificate, key } = pair;
     let (certificate_bytes, key_bytes) = (read(certificate)?, read(key)?);
     let (in_certificate, in_key) = (labels(&certificate_bytes), labels(&key_bytes));
@@ -106,7 +106,7 @@ pub(super) fn key_pair(pair: &KeyPair, provider: &CryptoProvider) -> Result<Arc<
             None => return Err(Error::Mismatch { certificate: certificate.clone(), key: key.clone() }),
         }
     }
-    Ok(Arc::new(CertifiedKey::new(chain, private).into()))
+    Ok(Arc::new(CertifiedKey::new(chain, private)))
 }
 
 /// The revocation lists in a file. It has any number in PEM, or one in DER. etcd reads only DER.

@@ -2,13 +2,20 @@
 
 use std::{io, path::PathBuf, sync::Arc};
 
-use rustls::{ClientConfig, client::danger::ServerCertVerifier, pki_types::ServerName};
+use rustls::{
+    ClientConfig,
+    client::danger::ServerCertVerifier,
+    crypto::CryptoProvider,
+    pki_types::ServerName,
+    sign::{CertifiedKey, SingleCertAndKey},
+};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::{TlsConnector, client::TlsStream};
 
 use super::{
     AllowedCertificates, Error, KeyPair, Protocol, certificates,
-    reload::ReloadedFromFiles,
+    identity::common_name,
+    reload::{Reload, ReloadedFromFiles},
     trust::TrustedCertificates,
     verify::{AnyServer, ServerVerifier},
 };
@@ -52,34 +59,72 @@ impl ClientOptions {
         authorities.into_iter().chain(identity).cloned().collect()
     }
 
-    fn build(&self, allowed: AllowedCertificates) -> Result<ClientConfig, Error> {
+    fn build(&self, restrictions: &Restrictions, reload: &mut Reload<LoadedClient>) -> Result<LoadedClient, Error> {
         let provider = self.protocol.provider()?;
         let builder =
             ClientConfig::builder_with_provider(provider.clone()).with_protocol_versions(&self.protocol.versions())?;
-        let verifier: Arc<dyn ServerCertVerifier> = match &self.verify {
-            ServerVerification::InsecureSkip => Arc::new(AnyServer(provider.signature_verification_algorithms)),
-            verify => {
-                let trusted = match verify {
-                    ServerVerification::Authorities(path) => TrustedCertificates::read(path, &provider)?,
-                    _ => TrustedCertificates::system(&provider)?,
-                };
-                Arc::new(ServerVerifier { trusted, allowed, discovery_domain: self.discovery_domain.clone() })
-            }
-        };
-        let builder = builder.dangerous().with_custom_certificate_verifier(verifier);
-        let mut config = match &self.identity {
+        let verifier = reload.or_previous(self.verifier(&provider, restrictions), |old| &old.verifier)?;
+        let identity = reload.or_previous(self.read_identity(&provider, restrictions), |old| &old.identity)?;
+        let builder = builder.dangerous().with_custom_certificate_verifier(Arc::clone(&verifier));
+        let mut config = match identity.clone() {
             None => builder.with_no_client_auth(),
-            Some(pair) => builder.with_client_cert_resolver(certificates::key_pair(pair, &provider)?),
+            Some(pair) => builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(pair))),
         };
         config.alpn_protocols = self.speaks.iter().map(|name| name.as_bytes().to_vec()).collect();
-        Ok(config)
+        Ok(LoadedClient { config: Arc::new(config), verifier, identity })
     }
+
+    fn verifier(
+        &self,
+        provider: &CryptoProvider,
+        restrictions: &Restrictions,
+    ) -> Result<Arc<dyn ServerCertVerifier>, Error> {
+        let trusted = match &self.verify {
+            ServerVerification::InsecureSkip => {
+                return Ok(Arc::new(AnyServer(provider.signature_verification_algorithms)));
+            }
+            ServerVerification::Authorities(path) => TrustedCertificates::read(path, provider)?,
+            ServerVerification::System => TrustedCertificates::system(provider)?,
+        };
+        let (allowed, discovery_domain) = (restrictions.servers.clone(), self.discovery_domain.clone());
+        Ok(Arc::new(ServerVerifier { trusted, allowed, discovery_domain }))
+    }
+
+    fn read_identity(
+        &self,
+        provider: &CryptoProvider,
+        restrictions: &Restrictions,
+    ) -> Result<Option<Arc<CertifiedKey>>, Error> {
+        let Some(files) = &self.identity else { return Ok(None) };
+        let pair = certificates::key_pair(files, provider)?;
+        if restrictions.is_anonymous
+            && let Some(name) = pair.cert.first().and_then(common_name)
+        {
+            let reason = format!("it has the common name {name:?}, so all calls without a token would be that user's");
+            return Err(certificates::unusable(&files.certificate, "the certificate", reason));
+        }
+        Ok(Some(pair))
+    }
+}
+
+/// Demands on certificates, besides their validity.
+struct Restrictions {
+    servers: AllowedCertificates,
+    /// True if the client's own certificate must have no common name.
+    is_anonymous: bool,
+}
+
+/// The library's settings, and the parts of them that come from files.
+struct LoadedClient {
+    config: Arc<ClientConfig>,
+    verifier: Arc<dyn ServerCertVerifier>,
+    identity: Option<Arc<CertifiedKey>>,
 }
 
 /// Makes TLS connections. Cheap to clone.
 #[derive(Clone)]
 pub struct Connector {
-    config: Arc<ReloadedFromFiles<ClientConfig>>,
+    loaded: Arc<ReloadedFromFiles<LoadedClient>>,
     server_name: Option<ServerName<'static>>,
 }
 
@@ -91,9 +136,19 @@ impl Connector {
 
     /// Like [`Connector::new`], for servers whose verified certificate must also be among the `allowed` ones.
     pub fn restricted(options: ClientOptions, allowed: AllowedCertificates) -> Result<Connector, Error> {
+        Connector::load(options, Restrictions { servers: allowed, is_anonymous: false })
+    }
+
+    /// Like [`Connector::new`], but never presents a certificate with a common name, not even a renewed one. A server
+    /// would take that name as the user of calls that are forwarded for others.
+    pub fn anonymous(options: ClientOptions) -> Result<Connector, Error> {
+        Connector::load(options, Restrictions { servers: AllowedCertificates::Any, is_anonymous: true })
+    }
+
+    fn load(options: ClientOptions, restrictions: Restrictions) -> Result<Connector, Error> {
         let server_name = options.server_name.as_deref().map(server_name).transpose()?;
-        let config = ReloadedFromFiles::new(options.paths(), move || options.build(allowed.clone()))?;
-        Ok(Connector { config: Arc::new(config), server_name })
+        let loaded = ReloadedFromFiles::new(options.paths(), move |reload| options.build(&restrictions, reload))?;
+        Ok(Connector { loaded: Arc::new(loaded), server_name })
     }
 
     /// Performs the handshake with `host`. The caller must set a timeout.
@@ -105,7 +160,8 @@ impl Connector {
             Some(name) => name.clone(),
             None => server_name(host).map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error))?,
         };
-        TlsConnector::from(self.config.current().await).connect(name, stream).await.map_err(super::with_advice)
+        let config = Arc::clone(&self.loaded.current().await.config);
+        TlsConnector::from(config).connect(name, stream).await.map_err(super::with_advice)
     }
 }
 

@@ -20,7 +20,25 @@ use super::Error;
 /// How long handshakes wait for a check. After that, they use the last good value.
 const CHECK_WAIT_MAX: Duration = Duration::from_secs(1);
 
-type LoadFn<T> = Box<dyn Fn() -> Result<T, Error> + Send + Sync>;
+type LoadFn<T> = Box<dyn Fn(&mut Reload<T>) -> Result<T, Error> + Send + Sync>;
+
+/// One attempt to build a value. It lets the value's parts change independently, so that a broken CA file does not
+/// delay a renewed certificate, or the other way round.
+pub(super) struct Reload<T> {
+    previous: Option<Arc<T>>,
+    failures: Vec<Error>,
+}
+
+impl<T> Reload<T> {
+    /// Returns a part that was just `read`. If that has failed, returns this `part` of the previous value, if any.
+    pub(super) fn or_previous<P: Clone>(&mut self, read: Result<P, Error>, part: fn(&T) -> &P) -> Result<P, Error> {
+        read.or_else(|error| {
+            let Some(previous) = &self.previous else { return Err(error) };
+            self.failures.push(error);
+            Ok(part(previous).clone())
+        })
+    }
+}
 
 pub(super) struct ReloadedFromFiles<T> {
     paths: Vec<PathBuf>,
@@ -81,12 +99,12 @@ impl<T: Send + Sync + 'static> ReloadedFromFiles<T> {
     /// Builds the value once now, and again whenever one of `paths` has changed.
     pub(super) fn new(
         paths: Vec<PathBuf>,
-        build: impl Fn() -> Result<T, Error> + Send + Sync + 'static,
+        build: impl Fn(&mut Reload<T>) -> Result<T, Error> + Send + Sync + 'static,
     ) -> Result<ReloadedFromFiles<T>, Error> {
         // The metadata is read before the files. So a change in between is noticed by the next check.
         let last_check =
             Arc::new(FileCheck { began: Instant::now(), stamps: stamps(&paths), has_read_failed: false }.into());
-        let value = Mutex::new(Arc::new(build()?));
+        let value = Mutex::new(Arc::new(build(&mut Reload { previous: None, failures: Vec::new() })?));
         Ok(ReloadedFromFiles { paths, build: Box::new(build), value, last_check, state: Mutex::new(CheckState::Idle) })
     }
 
@@ -123,16 +141,17 @@ impl<T: Send + Sync + 'static> ReloadedFromFiles<T> {
         let stamps = stamps(&self.paths);
         let has_changed = stamps != check.stamps;
         if has_changed || check.has_read_failed {
-            let built = (self.build)();
+            let mut reload = Reload { previous: Some(self.last()), failures: Vec::new() };
+            match (self.build)(&mut reload) {
+                Ok(value) => *self.value.lock() = Arc::new(value),
+                Err(error) => reload.failures.push(error),
+            }
             check.stamps = stamps;
-            check.has_read_failed = matches!(built, Err(Error::Read { .. }));
-            match built {
-                Ok(value) => {
-                    tracing::info!(files = ?self.paths, "reloaded the changed TLS files");
-                    *self.value.lock() = Arc::new(value);
-                }
-                Err(Error::Read { .. }) if !has_changed => {}
-                Err(error) => {
+            check.has_read_failed = reload.failures.iter().any(|error| matches!(error, Error::Read { .. }));
+            if reload.failures.is_empty() {
+                tracing::info!(files = ?self.paths, "reloaded the changed TLS files");
+            } else if has_changed || !check.has_read_failed {
+                for error in reload.failures {
                     tracing::warn!(%error, "cannot use the changed TLS files; their previous contents stay in use");
                 }
             }
@@ -150,7 +169,7 @@ mod tests {
     #[tokio::test]
     async fn a_read_that_failed_is_repeated_until_it_works() {
         let (file, reads) = (tempfile::NamedTempFile::new().unwrap(), AtomicUsize::new(0));
-        let read = move || match reads.fetch_add(1, Ordering::Relaxed) {
+        let read = move |_: &mut _| match reads.fetch_add(1, Ordering::Relaxed) {
             1 | 2 => Err(Error::Read { path: PathBuf::new(), error: rustix::io::Errno::MFILE.into() }),
             number => Ok(number),
         };
@@ -166,7 +185,7 @@ mod tests {
         let file = tempfile::NamedTempFile::new().unwrap();
         let (path, volume) = (file.path().to_owned(), Arc::new(tokio::sync::Mutex::new(())));
         let mounted = Arc::clone(&volume);
-        let read = move || {
+        let read = move |_: &mut _| {
             let text = fs::read_to_string(&path).unwrap();
             drop((!text.is_empty()).then(|| mounted.blocking_lock()));
             Ok(text)

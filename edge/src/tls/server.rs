@@ -6,6 +6,7 @@ use rustls::{
     NamedGroup, ServerConfig,
     crypto::CryptoProvider,
     server::{self, ClientHello, NoServerSessionStorage, ResolvesServerCert},
+    sign::{CertifiedKey, SingleCertAndKey},
 };
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::{LazyConfigAcceptor, server::TlsStream};
@@ -15,7 +16,7 @@ use super::{
     address_check::{AddressCheck, ReverseLookup},
     certificates,
     identity::{self, AllowedCertificates},
-    reload::ReloadedFromFiles,
+    reload::{Reload, ReloadedFromFiles},
     revocation::{RevocationLists, RevokedCertificates},
     trust::TrustedCertificates,
     verify::ClientVerifier,
@@ -77,18 +78,25 @@ impl ServerOptions {
         let Some(path) = self.revoked.clone().filter(|_| self.verify != ClientVerification::None) else {
             return Ok(None);
         };
-        Ok(Some(Arc::new(ReloadedFromFiles::new(vec![path.clone()], move || RevokedCertificates::read(&path))?)))
+        Ok(Some(Arc::new(ReloadedFromFiles::new(vec![path.clone()], move |_| RevokedCertificates::read(&path))?)))
     }
 
-    fn build(&self, revoked: Option<RevocationLists>) -> Result<ServerConfigs, Error> {
+    fn build(
+        &self,
+        revoked: Option<RevocationLists>,
+        reload: &mut Reload<ServerConfigs>,
+    ) -> Result<ServerConfigs, Error> {
         let provider = self.protocol.provider()?;
-        let identity: Arc<dyn ResolvesServerCert> = certificates::key_pair(&self.identity, &provider)?;
-        let verifier = self.client_verifier(&provider, revoked)?.map(Arc::new);
+        let identity = reload.or_previous(certificates::key_pair(&self.identity, &provider), |old| &old.identity)?;
+        let verifier = reload.or_previous(self.client_verifier(&provider, revoked), |old| &old.verifier)?;
+        let resolver: Arc<dyn ResolvesServerCert> = Arc::new(SingleCertAndKey::from(Arc::clone(&identity)));
         let mut fast = CryptoProvider::clone(&provider);
         fast.kx_groups.retain(|group| group.name() != NamedGroup::secp384r1);
         Ok(ServerConfigs {
-            without_p384: self.config(Arc::new(fast), Arc::clone(&identity), verifier.clone())?,
-            with_p384: self.config(provider, identity, verifier)?,
+            without_p384: self.config(Arc::new(fast), Arc::clone(&resolver), verifier.clone())?,
+            with_p384: self.config(provider, resolver, verifier.clone())?,
+            identity,
+            verifier,
         })
     }
 
@@ -118,7 +126,7 @@ impl ServerOptions {
         &self,
         provider: &Arc<CryptoProvider>,
         revoked: Option<RevocationLists>,
-    ) -> Result<Option<ClientVerifier>, Error> {
+    ) -> Result<Option<Arc<ClientVerifier>>, Error> {
         let (hints, trusted) = match &self.verify {
             ClientVerification::None => return Ok(None),
             ClientVerification::Authorities(path) => {
@@ -128,7 +136,7 @@ impl ServerOptions {
             // The system has too many authorities to name them in each handshake.
             ClientVerification::System => (Vec::new(), TrustedCertificates::system(provider)?),
         };
-        Ok(Some(ClientVerifier { hints, trusted, revoked, allowed: self.allowed.clone() }))
+        Ok(Some(Arc::new(ClientVerifier { hints, trusted, revoked, allowed: self.allowed.clone() })))
     }
 }
 
@@ -139,6 +147,8 @@ impl ServerOptions {
 struct ServerConfigs {
     without_p384: Arc<ServerConfig>,
     with_p384: Arc<ServerConfig>,
+    identity: Arc<CertifiedKey>,
+    verifier: Option<Arc<ClientVerifier>>,
 }
 
 impl ServerConfigs {
@@ -163,7 +173,7 @@ impl Acceptor {
     pub fn new(options: ServerOptions) -> Result<Acceptor, Error> {
         let (check_address, revoked) = (options.check_address.map(AddressCheck::new), options.revocation_lists()?);
         let lists = revoked.clone();
-        let config = ReloadedFromFiles::new(options.paths(), move || options.build(lists.clone()))?;
+        let config = ReloadedFromFiles::new(options.paths(), move |reload| options.build(lists.clone(), reload))?;
         Ok(Acceptor { config: Arc::new(config), revoked, check_address })
     }
 

@@ -352,6 +352,44 @@ async fn changed_files_apply_to_the_next_handshake_and_broken_ones_are_ignored()
 }
 
 #[tokio::test]
+async fn a_missing_ca_file_delays_no_renewal_on_either_side() {
+    let ours = Authority::new("ours");
+    let identity = ours.sign("client", &CertificateSpec::client("alice"));
+    let acceptor = acceptor(asking(&ours));
+    let connector = connector(client(ServerVerification::Authorities(ours.ca()), Some(identity)));
+    fs::remove_file(ours.ca()).unwrap();
+    ours.sign("server", &CertificateSpec::server(&["renewed"]));
+    ours.sign("client", &CertificateSpec::client("bob"));
+    let peer = handshake_from("127.0.0.1:1", &acceptor, &connector, "renewed").await;
+    assert_eq!(peer, Ok(TlsPeer { common_name: Some("bob".to_owned()) }));
+}
+
+#[tokio::test]
+async fn a_broken_certificate_does_not_keep_a_removed_ca_trusted() {
+    let (ours, theirs) = (Authority::new("ours"), Authority::new("theirs"));
+    let options = asking(&ours);
+    let (certificate, acceptor) = (options.identity.certificate.clone(), acceptor(options));
+    let connector =
+        connector(client(ServerVerification::InsecureSkip, Some(ours.sign("a", &CertificateSpec::client("a")))));
+    assert!(handshake(&acceptor, &connector).await.is_ok());
+    fs::write(certificate, "half a certificate").unwrap();
+    fs::copy(theirs.ca(), ours.ca()).unwrap();
+    assert!(handshake(&acceptor, &connector).await.unwrap_err().contains("UnknownIssuer"));
+}
+
+#[tokio::test]
+async fn an_anonymous_client_does_not_present_a_renewed_certificate_with_a_common_name() {
+    let ours = Authority::new("ours");
+    let identity = ours.sign("client", &CertificateSpec::client(""));
+    let options = client(ServerVerification::Authorities(ours.ca()), Some(identity));
+    let (acceptor, anonymous) = (acceptor(asking(&ours)), Connector::anonymous(options.clone()).unwrap());
+    let unrestricted = connector(options);
+    ours.sign("client", &CertificateSpec::client("root"));
+    assert_eq!(handshake(&acceptor, &anonymous).await, Ok(TlsPeer { common_name: None }));
+    assert_eq!(handshake(&acceptor, &unrestricted).await, Ok(TlsPeer { common_name: Some("root".to_owned()) }));
+}
+
+#[tokio::test]
 async fn a_self_signed_certificate_is_created_once_and_can_be_trusted_by_its_file() {
     let dir = tempfile::tempdir().unwrap();
     let fixtures = dir.path().join("fixtures").join("client");
