@@ -43,6 +43,8 @@ const REOPEN_PAUSE: Duration = Duration::from_millis(500);
 const MEMBERS_INTERVAL: Duration = Duration::from_secs(1);
 /// How often the members are asked for their leader while they have one.
 const ABSENCE_INTERVAL: Duration = Duration::from_secs(1);
+/// The most that one such question adds to the time without a leader.
+const ABSENCE_STEP_MAX: Duration = Duration::from_secs(2);
 /// How long all members may be unreachable before the leader counts as lost.
 const UNREACHED_MAX: Duration = Duration::from_secs(3);
 /// How long reachable members may have no leader before it counts as lost. With most settings, the members end their
@@ -132,18 +134,21 @@ impl LeaderWatch {
     /// Resolves when no member has had a leader for a long time, although no member ended its stream for that reason.
     /// This happens if the members are unreachable, or were when they lost the leader.
     async fn absence(&self) {
-        let mut since = Instant::now();
+        let mut absent_for = Duration::ZERO;
         loop {
+            let began = Instant::now();
             time::sleep(ABSENCE_INTERVAL).await;
             let absence_max = match self.leader_report().await {
                 LeaderReport::HasLeader => {
-                    since = Instant::now();
+                    absent_for = Duration::ZERO;
                     continue;
                 }
                 LeaderReport::Leaderless => ELECTION_MAX,
                 LeaderReport::Unknown => UNREACHED_MAX,
             };
-            if since.elapsed() >= absence_max {
+            // A longer step was a pause of this process, which says nothing about the members.
+            absent_for += began.elapsed().min(ABSENCE_STEP_MAX);
+            if absent_for >= absence_max {
                 return;
             }
         }

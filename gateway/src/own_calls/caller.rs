@@ -1,6 +1,6 @@
 //! The gateway's own calls to its upstream.
 
-use std::time::Duration;
+use std::{pin::pin, time::Duration};
 
 use bytes::Bytes;
 use forebay_edge::{Body, Request, grpc};
@@ -12,11 +12,12 @@ use forebay_proto::{
 use futures::FutureExt as _;
 use http::{HeaderMap, HeaderName, HeaderValue, header::CONTENT_TYPE};
 use prost::Message;
-use tokio::time::{self, Instant};
+use tokio::time::Instant;
 use tonic::{Code, Status};
 
 use super::identity::CallerIdentity;
 use crate::{
+    clock::upstream_timeout,
     request::call::{Call, CallFailure, Handler, OwnStream},
     response::{self, ResponseReader},
     upstream::{Upstream, UpstreamMember},
@@ -120,13 +121,12 @@ impl UpstreamCaller {
         timeout: Duration,
     ) -> Result<Bytes, Status> {
         let deadline = Instant::now() + timeout;
-        let answered = time::timeout_at(deadline, async {
+        let call = pin!(async {
             let request = request(path, Body::full(framed), identity);
             let response = self.send(method, request, Some(deadline)).await?.into_unary().await?;
             response.map(|(message, _)| message).map_err(|trailers| failure_of(&trailers))
-        })
-        .await;
-        let answered = answered.unwrap_or(Err(CallFailure::DeadlineExceeded));
+        });
+        let answered = upstream_timeout(timeout, call).await.unwrap_or(Err(CallFailure::DeadlineExceeded));
         answered.map_err(|failure| unavailable(failure.or_timeout(deadline)))
     }
 

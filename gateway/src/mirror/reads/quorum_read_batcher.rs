@@ -33,6 +33,7 @@ use super::{
     token_locator::TokenLocator,
 };
 use crate::{
+    clock::upstream_timeout,
     mirror::metrics::MirrorMetrics,
     monotonic_reads::rollback_detector::{Rollback, RollbackDetector},
     own_calls::{caller::UpstreamCaller, identity::CallerIdentity},
@@ -174,7 +175,7 @@ impl QuorumReadBatcher {
             answer
         };
         self.0.metrics.joined_round();
-        let answered = time::timeout(WAIT_MAX, answer).await.unwrap_or_else(|_| Ok(Err(Error::Timeout.into())));
+        let answered = upstream_timeout(WAIT_MAX, answer).await.unwrap_or_else(|_| Ok(Err(Error::Timeout.into())));
         let revision = answered.unwrap_or_else(|_| Err(Status::unavailable("the gateway is shutting down")))?;
         if !serializable {
             let mut last = self.0.last_round.lock();

@@ -18,11 +18,14 @@ use super::{
     },
     watchdog::watch_over,
 };
-use crate::upstream::{
-    Connector,
-    config::{PROBE_INTERVAL, PROBE_TIMEOUT, PoolConfig},
-    endpoint::Endpoint,
-    health::{EndpointHealth, EndpointRank, probe::probe},
+use crate::{
+    clock::upstream_timeout,
+    upstream::{
+        Connector,
+        config::{PROBE_INTERVAL, PROBE_TIMEOUT, PoolConfig},
+        endpoint::Endpoint,
+        health::{EndpointHealth, EndpointRank, probe::probe},
+    },
 };
 
 /// An additional connection is closed after this many probe intervals without calls.
@@ -257,7 +260,7 @@ impl ConnectionTask {
             }
             if self.endpoint.connections.is_regular(connection) {
                 let probe_timeout = self.endpoint.round_trip.extend(PROBE_TIMEOUT);
-                let health = time::timeout(probe_timeout, probe(connection, &self.via)).await.ok();
+                let health = upstream_timeout(probe_timeout, probe(connection, &self.via)).await.ok();
                 if !connection.sender.is_closed() {
                     self.report(ConnectionReport::Answers(health.is_some()));
                     self.endpoint.record_health(health.unwrap_or(EndpointHealth::of(EndpointRank::Doubtful)));

@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use forebay_edge::{Body, Response, grpc};
 use forebay_proto::{Error, methods::HEALTH_CHECK};
-use tokio::time::{self, Instant};
+use tokio::time::Instant;
 use tonic::Code;
 
 use super::{
@@ -12,6 +12,7 @@ use super::{
     liveness::{LEADER_VALID_FOR, LeaderReport, SILENCE_MAX},
 };
 use crate::{
+    clock::upstream_timeout,
     request::call::{Call, CallFailure},
     response,
     upstream::{
@@ -44,7 +45,7 @@ pub(crate) async fn leader_report(endpoint: &Arc<Endpoint>) -> LeaderReport {
         // Callers do not wait for a silent member. It counts as silent until it answers any call.
         return LeaderReport::Unknown;
     }
-    if time::timeout(endpoint.round_trip.extend(SILENCE_MAX), answered.changed()).await.is_ok() {
+    if upstream_timeout(endpoint.round_trip.extend(SILENCE_MAX), answered.changed()).await.is_ok() {
         return *answered.borrow();
     }
     let report = liveness.record_late_check();
@@ -75,7 +76,7 @@ pub(crate) fn may_send_unchecked(endpoint: &Arc<Endpoint>) -> bool {
 async fn check_leader(endpoint: Arc<Endpoint>) {
     let began = Instant::now();
     let check = async { read_report(send_to(&endpoint, *leader_check()).await).await };
-    let report = time::timeout(LEADER_CHECK_MAX, check).await.unwrap_or(LeaderReport::Unknown);
+    let report = upstream_timeout(LEADER_CHECK_MAX, check).await.unwrap_or(LeaderReport::Unknown);
     if report != LeaderReport::Unknown {
         endpoint.round_trip.record(began.elapsed());
     }
@@ -102,7 +103,7 @@ pub(crate) async fn connection_report(connection: &Arc<Connection>) -> LeaderRep
         return LeaderReport::Unknown;
     }
     let check = async { read_report(send_check(connection).await).await };
-    let report = time::timeout(connection.endpoint.round_trip.extend(SILENCE_MAX), check).await;
+    let report = upstream_timeout(connection.endpoint.round_trip.extend(SILENCE_MAX), check).await;
     if report == Ok(LeaderReport::HasLeader) {
         connection.endpoint.hidden_members.record_leader();
     }

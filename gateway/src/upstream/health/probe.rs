@@ -16,11 +16,12 @@ use forebay_proto::{
     methods::{HEALTH_CHECK, Method, RANGE, STATUS, WATCH},
 };
 use prost::Message;
-use tokio::time::{self, Instant};
+use tokio::time::Instant;
 use tonic::{Code, Status};
 
 use super::{EndpointHealth, EndpointRank};
 use crate::{
+    clock::upstream_timeout,
     gateway_id::{LOOP, VIA},
     response::{self, ResponsePart, ResponseReader},
     upstream::{
@@ -95,7 +96,8 @@ pub(crate) async fn probe(connection: &Arc<Connection>, via: &http::HeaderValue)
 async fn rank_by_refusal(connection: &Arc<Connection>, via: &http::HeaderValue) -> EndpointRank {
     let read = RangeRequest { key: "\0".into(), limit: 1, keys_only: true, ..Default::default() };
     let read_max = connection.endpoint.round_trip.extend(READ_MAX);
-    let Ok(answered) = time::timeout(read_max, call_unary::<RangeResponse>(connection, RANGE, &read, via)).await else {
+    let Ok(answered) = upstream_timeout(read_max, call_unary::<RangeResponse>(connection, RANGE, &read, via)).await
+    else {
         return EndpointRank::Leaderless;
     };
     let refused = answered.err();

@@ -8,10 +8,10 @@ use std::{sync::Arc, time::Duration};
 use forebay_edge::{Body, grpc};
 use forebay_proto::{etcdserverpb::RangeRequest, methods::RANGE};
 use futures::{StreamExt as _, stream::FuturesUnordered};
-use tokio::time;
 
 use super::{EndpointRank, liveness::LeaderReport};
 use crate::{
+    clock::upstream_timeout,
     own_calls::identity::denial,
     response,
     upstream::{
@@ -63,5 +63,5 @@ async fn read(endpoint: &Arc<Endpoint>) -> Option<bool> {
         let answered = response::unary(send_to(endpoint, *call).await.ok()?).await.ok()?;
         Some(answered.err().is_none_or(|trailers| denial(response::status(&trailers).message()).is_some()))
     };
-    time::timeout(endpoint.round_trip.extend(READ_MAX), has_read).await.ok().map(Option::unwrap_or_default)
+    upstream_timeout(endpoint.round_trip.extend(READ_MAX), has_read).await.ok().map(Option::unwrap_or_default)
 }

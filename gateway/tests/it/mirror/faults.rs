@@ -232,6 +232,35 @@ async fn b38_streams_that_require_a_leader_can_be_resumed_after_the_upstream_was
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_pause_of_the_gateway_does_not_count_as_time_without_a_leader() {
+    let setup = Setup::new().await;
+    let (writer, request) = requiring_a_leader("/etcdserverpb.Watch/Watch");
+    let mut watch = Stream { writer, reader: Reader::new(setup.api.call(request).await.into_body()) };
+    watch.create(all_from(0)).await;
+    setup.etcd.set_unreachable(true);
+    tokio::time::advance(Duration::from_secs(4)).await;
+    sleep(Duration::from_millis(300)).await;
+    setup.etcd.set_unreachable(false);
+    sleep(Duration::from_secs(1)).await;
+    setup.etcd.put("a", "later");
+    assert_eq!(watch.events(1).await, ["4 a later"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_read_outlasts_a_pause_of_the_gateway() {
+    let setup = Setup::new().await;
+    setup.etcd.put("a", "value");
+    setup.etcd.hold(true);
+    let pause = async {
+        sleep(Duration::from_millis(10)).await;
+        tokio::time::advance(Duration::from_secs(8)).await;
+        sleep(Duration::from_millis(10)).await;
+        setup.etcd.hold(false);
+    };
+    assert_eq!(value(&tokio::join!(setup.get("a"), pause).0), "value");
+}
+
+#[tokio::test(start_paused = true)]
 async fn without_an_upstream_a_new_stream_ends_and_one_with_watchers_waits() {
     let setup = Setup::new().await;
     let (mut old, mut new) = (setup.watch_all().await, setup.watch(None).await);
