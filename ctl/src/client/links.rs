@@ -19,7 +19,7 @@ use tonic::transport::{Channel, Endpoint, Uri};
 use super::{ClientSettings, Error, greeting, within};
 use crate::{
     go,
-    screen::{self, Style},
+    screen::{self, Progress, Style},
 };
 
 /// A byte stream to a server.
@@ -32,7 +32,7 @@ pub type Dial = Arc<dyn Fn(String) -> BoxFuture<'static, io::Result<Box<dyn Conn
 
 /// Time limit for one attempt to connect.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
-/// After this time without a connection, a command with a later deadline says why it waits. It is the default deadline.
+/// After this time without a connection, a command that waits on says why it waits. It is the default deadline.
 const SILENT_WAIT_MAX: Duration = Duration::from_secs(5);
 /// The first and the longest pause between attempts.
 const PAUSES: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(120));
@@ -68,7 +68,8 @@ impl Links {
     /// Starts to connect to every endpoint.
     pub(super) fn open(settings: &ClientSettings) -> Links {
         let count = settings.endpoints.len();
-        let (sender, states) = watch::channel(vec![Link::Down(None); count]);
+        let silent = |endpoint: &String| Link::Down(Some(format!("{endpoint}: no answer")));
+        let (sender, states) = watch::channel(settings.endpoints.iter().map(silent).collect());
         let sender = Arc::new(sender);
         let lost: Vec<Arc<Notify>> = std::iter::repeat_with(Arc::default).take(count).collect();
         for (at, endpoint) in settings.endpoints.iter().enumerate() {
@@ -82,10 +83,12 @@ impl Links {
     pub(super) async fn ready(&self, until: Option<Instant>) -> Result<(usize, Channel), Error> {
         let mut states = self.states.clone();
         let is_any_up = |states: &Vec<Link>| states.iter().any(|link| matches!(link, Link::Up(..)));
-        if until.is_some_and(|until| until > Instant::now() + SILENT_WAIT_MAX)
+        if until.is_none_or(|until| until > Instant::now() + SILENT_WAIT_MAX)
             && timeout(SILENT_WAIT_MAX, states.wait_for(is_any_up)).await.is_err()
         {
-            for reason in self.reasons().as_deref().unwrap_or("any endpoint: no answer").lines() {
+            // The empty text erases a line of progress.
+            Progress::new().show("");
+            for reason in self.reasons().iter().flat_map(|reasons| reasons.lines()) {
                 screen::print_error(&format!("Warning: cannot connect to {reason}; still trying"));
             }
         }
