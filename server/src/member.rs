@@ -64,6 +64,8 @@ pub(crate) struct MemberInner {
     pub(crate) backend: Arc<Backend>,
     pub(crate) disk: Arc<dyn Disk>,
     pub(crate) reserve: DiskReserve,
+    /// Held by the first of the writes that raise the NOSPACE alarm together, so that only one logs it.
+    pub(crate) raising_nospace: tokio::sync::Mutex<()>,
     pub(crate) memory: Arc<MemoryLimit>,
     pub(crate) metrics: Metrics,
     /// The state that the health service reports: true if the member serves calls.

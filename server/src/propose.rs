@@ -149,6 +149,7 @@ impl Member {
 
     /// Raises the NOSPACE alarm. Logs the `shortage`, unless the alarm was raised already.
     pub(crate) async fn raise_nospace(&self, shortage: &str) {
+        let first = self.0.raising_nospace.try_lock();
         let kind = AlarmType::Nospace as i32;
         let is_own_alarm = |alarm: &AlarmMember| alarm.member_id == self.id() && alarm.alarm == kind;
         if self.0.cluster.current().alarms.iter().any(is_own_alarm) {
@@ -157,6 +158,7 @@ impl Member {
         let alarm = AlarmRequest { action: AlarmAction::Activate as i32, member_id: self.id(), alarm: kind };
         let request = InternalRaftRequest { alarm: Some(alarm), ..Default::default() };
         match self.propose(&Caller::nobody(), request, self.internal_deadline()).await {
+            _ if first.is_err() => {}
             Ok(_) => tracing::warn!("{shortage}; raised the NOSPACE alarm"),
             Err(status) => tracing::warn!(error = status.message(), "failed to raise the NOSPACE alarm"),
         }

@@ -271,6 +271,7 @@ pub async fn start_on(
         backend,
         disk,
         reserve: DiskReserve::default(),
+        raising_nospace: tokio::sync::Mutex::default(),
         memory,
         metrics,
         serving: watch::Sender::new(true),
