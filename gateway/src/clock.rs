@@ -15,7 +15,7 @@ pub(crate) fn now() -> std::time::Instant {
 }
 
 /// Like [`time::timeout`], for a time limit that judges the upstream. The limit begins again if it ran out while this
-/// process was paused, because the response may be waiting in the socket, or the request was not even sent.
+/// process was paused, because the response may be waiting in the socket.
 ///
 /// CPU limits, swapping and the migration of a virtual machine cause such pauses.
 pub(crate) async fn upstream_timeout<F: Future>(limit: Duration, future: F) -> Result<F::Output, Elapsed> {

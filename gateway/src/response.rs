@@ -17,10 +17,9 @@ use forebay_edge::{
 use forebay_proto::Error;
 use http::HeaderMap;
 use http_body_util::BodyExt as _;
-use tokio::time;
 use tonic::Status;
 
-use crate::request::call::CallFailure;
+use crate::{clock::upstream_timeout, request::call::CallFailure};
 
 /// Default limit for one message. The calls that use it have small responses.
 const MESSAGE_BYTES_MAX: usize = 4 << 20;
@@ -74,7 +73,7 @@ impl ResponseReader {
     pub(crate) async fn next_unless_stalled(&mut self, stall_max: Duration) -> Result<ResponsePart, CallFailure> {
         loop {
             let before = self.buffered();
-            match time::timeout(stall_max, self.next()).await {
+            match upstream_timeout(stall_max, self.next()).await {
                 Ok(next) => return next,
                 Err(_) if self.buffered() == before => return Err(CallFailure::DeadlineExceeded),
                 Err(_) => {}

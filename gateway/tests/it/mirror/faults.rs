@@ -237,13 +237,15 @@ async fn a_pause_of_the_gateway_does_not_count_as_time_without_a_leader() {
     let (writer, request) = requiring_a_leader("/etcdserverpb.Watch/Watch");
     let mut watch = Stream { writer, reader: Reader::new(setup.api.call(request).await.into_body()) };
     watch.create(all_from(0)).await;
-    setup.etcd.set_unreachable(true);
-    tokio::time::advance(Duration::from_secs(4)).await;
-    sleep(Duration::from_millis(300)).await;
-    setup.etcd.set_unreachable(false);
-    sleep(Duration::from_secs(1)).await;
-    setup.etcd.put("a", "later");
-    assert_eq!(watch.events(1).await, ["4 a later"]);
+    let pause = async {
+        setup.etcd.set_unreachable(true);
+        tokio::time::advance(Duration::from_secs(4)).await;
+        sleep(Duration::from_millis(300)).await;
+        setup.etcd.set_unreachable(false);
+        sleep(Duration::from_secs(1)).await;
+        setup.etcd.put("a", "later");
+    };
+    assert_eq!(tokio::join!(watch.events(1), pause).0, ["4 a later"]);
 }
 
 #[tokio::test(start_paused = true)]
