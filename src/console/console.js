@@ -508,7 +508,7 @@ function policy() {
   const rules = (state.policy?.rules || []).toSorted((a, b) => a.builtIn - b.builtIn);
   const amount = (budget, value) => (/bytes/i.test(budget.resource) ? number(value, bytes(value)) : value);
   const unused = [...warn.keys()].filter(name => !state.quota.budgets.some(budget => budget.quota === name));
-  const modes = new Map((state.quota?.quotas || []).map(quota => [quota.quota, quota.mode]));
+  const modes = new Map((state.quota?.quotas || []).map(quota => [quota.quota, quota.leftoverKey ? `${quota.mode}, by the key ${quota.leftoverKey}` : quota.mode]));
   const quotas = table(['QUOTA', 'MODE', 'PREFIX', 'USED', 'HARD', 'RESOURCE', '', 'FULL'],
     budgets.map(budget => [budget.quota, modes.get(budget.quota) ?? '', budget.prefix, amount(budget, budget.used), amount(budget, budget.hard), budget.resource, meter(budget.used / Math.max(budget.hard, 1), warn.get(budget.quota)), timeToFull(budget)]),
     state.quota ? 'the policy has no quotas' : needsGateway());

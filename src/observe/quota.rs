@@ -66,7 +66,7 @@ pub fn quota(args: &[String]) -> Result<ExitCode, Problem> {
         if let Some(key) = leftover_key {
             print_error(&format!(
                 "warning: the cluster enforces quota {}, although this gateway's policy does not; to lift it, delete \
-                 the key {}\n",
+                 the key {} once no other policy of that name enforces it\n",
                 quota.escape_debug(),
                 key.escape_debug()
             ));

@@ -132,17 +132,19 @@ fn a_quota_in_shadow_mode_reports_its_refusals_on_a_gateway_and_a_warning_on_a_m
 fn a_gateway_in_shadow_mode_reports_the_quotas_that_the_cluster_still_enforces() {
     let scratch = tempfile::tempdir().unwrap();
     let dir = scratch.path();
+    write_policy(dir, "mode: Shadow, hard: {objects: 5}");
+    std::fs::rename(dir.join("policy.yaml"), dir.join("shadow.yaml")).unwrap();
     write_policy(dir, "hard: {objects: 2, bytes: 1000}");
     let member = Role::member(dir, &dir.join("data"), "http", &[]);
+    let shadowing = gateway(dir, "shadowing", &member, "--policy=shadow.yaml");
     let enforcing = gateway(dir, "enforcing", &member, "--policy=policy.yaml");
     ctl(dir, &member, "put /a/1 v").unwrap();
     wait_for_report(dir, &enforcing, r#""resource":"bytes""#);
     drop(enforcing);
 
-    write_policy(dir, "mode: Shadow, hard: {objects: 5}");
-    let shadowing = gateway(dir, "shadowing", &member, "--policy=policy.yaml");
     wait_for_report(dir, &shadowing, r#""leftoverKey":"forebay/quotas/policy""#);
     ctl(dir, &member, "put /a/2 v").unwrap();
+    wait_for_report(dir, &shadowing, r#""used":2"#);
     let table = forebay(dir, &format!("quota --output=csv --endpoint=127.0.0.1:{}", shadowing.port)).unwrap();
     let objects: Vec<_> = table.lines().filter(|row| row.contains("objects")).collect();
     assert_eq!(objects, ["small,/a/,objects,2,2,100,FULL"]);

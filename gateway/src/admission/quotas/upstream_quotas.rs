@@ -32,6 +32,8 @@ use crate::{
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// How long the upstream may take to respond.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long the operator waits for the present usage. A member takes longer while one of its peers hangs.
+const REFRESH_MAX: Duration = Duration::from_millis(300);
 /// The name that is sent for a policy without a name.
 const DEFAULT_POLICY_NAME: &str = "policy";
 
@@ -112,8 +114,8 @@ impl UpstreamQuotas {
         if asked.is_declined || asked.quotas.is_empty() && asked.leftover.is_empty() {
             return;
         }
-        if let Ok(response @ HoldResponse { held: true, .. }) = send_quotas(gateway_client, policy, Bytes::new()).await
-        {
+        let answered = time::timeout(REFRESH_MAX, send_quotas(gateway_client, policy, Bytes::new())).await;
+        if let Ok(Ok(response @ HoldResponse { held: true, .. })) = answered {
             let usage = usage_of(&quotas_from_json(&response.quotas).unwrap_or_default(), &response);
             // A poll that has ended meanwhile may have confirmed other quotas, so its report stays.
             self.report.compare_and_swap(&asked, Arc::new(QuotaReport { usage, ..QuotaReport::clone(&asked) }));
@@ -204,18 +206,19 @@ impl Admission {
         }
     }
 
-    /// Looks for stored quotas under the name of a policy that enforces none. Returns true if the gateway must ask
-    /// again: there are some, or the upstream is unavailable.
+    /// Looks for stored quotas under the name of a policy that enforces none. Returns false if there is no use in
+    /// asking again, because the upstream is an etcd or denies the permission.
     async fn poll_leftover_quotas(&self, gateway_client: &GatewayClient, policy: &Policy, warning: &Once) -> bool {
-        let stored = match send_quotas(gateway_client, policy, Bytes::new()).await {
+        let response = match send_quotas(gateway_client, policy, Bytes::new()).await {
+            Ok(response) => response,
             Err(status) if status.code() == Code::Unavailable => return true,
-            answer => answer.ok().filter(|answer| quotas_from_json(&answer.quotas).is_ok_and(|all| !all.is_empty())),
+            Err(_) => {
+                self.0.upstream_quotas.clear(false);
+                return false;
+            }
         };
-        match &stored {
-            Some(response) if response.held => self.0.upstream_quotas.record_response(policy, response),
-            _ => self.0.upstream_quotas.clear(false),
-        }
-        if stored.is_some() {
+        self.0.upstream_quotas.record_response(policy, &response);
+        if quotas_from_json(&response.quotas).is_ok_and(|stored| !stored.is_empty()) {
             warning.call_once(|| {
                 tracing::warn!(
                     key = stored_key(policy),
@@ -224,7 +227,7 @@ impl Admission {
                 );
             });
         }
-        stored.is_some()
+        true
     }
 }
 
