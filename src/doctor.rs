@@ -200,8 +200,10 @@ fn examine(settings: &DoctorSettings, env: &Environment) -> anyhow::Result<Vec<F
         certificates: certificate_files::CertificateFiles {
             own: path(&settings.cert).into_iter().collect(),
             authorities: path(&settings.cacert).into_iter().collect(),
+            ..Default::default()
         }
         .read(),
+        refused_certificate: None,
         machine: facts::machine(&targets),
         log: path(&settings.log).map(|path| log::read(&path)),
         data_dir: path(&settings.data_dir).map(|dir| data_dir::inspect(&dir, path(&settings.wal_dir).as_deref())),

@@ -1,18 +1,40 @@
-//! Reads how long the certificates that flags name are valid.
+//! Reads how long the certificates that flags name are valid, and whether the process can use them.
 
 use std::path::{self, Path, PathBuf};
 
-use forebay_edge::tls::CertificateValidity;
+use forebay_edge::tls::{CertificateValidity, Error, KeyPair};
 
 /// The certificate files of a process.
+#[derive(Default)]
 pub struct CertificateFiles {
     /// The certificates that it shows to others.
     pub own: Vec<PathBuf>,
     /// The CAs that it trusts.
     pub authorities: Vec<PathBuf>,
+    /// The pairs that it reloads when they change.
+    pub reloaded: Vec<KeyPair>,
+    /// The one among them that must have no common name.
+    pub anonymous: Option<KeyPair>,
 }
 
 impl CertificateFiles {
+    /// Returns a renewed certificate that the process refuses, and the reason. The old one then stays in use, so the
+    /// dates in the file would hide its expiry.
+    pub(super) fn refused(&self) -> Option<(PathBuf, String)> {
+        // A pipe cannot be read again.
+        let mut pairs = self.reloaded.iter().filter(|pair| pair.certificate.is_file() && pair.key.is_file());
+        pairs.find_map(|pair| {
+            let reason = match pair.common_name() {
+                Ok(Some(name)) if self.anonymous.as_ref() == Some(pair) => {
+                    format!("{} has the common name {name:?}", pair.certificate.display())
+                }
+                Ok(_) | Err(Error::Read { .. }) => return None,
+                Err(error) => error.to_string(),
+            };
+            Some((path::absolute(&pair.certificate).ok()?, reason))
+        })
+    }
+
     /// Reads each file. Of several CAs in a file, only the one that expires last counts: a file may keep replaced ones,
     /// which do no harm.
     pub(super) fn read(&self) -> Vec<(PathBuf, CertificateValidity)> {

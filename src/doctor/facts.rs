@@ -30,6 +30,8 @@ pub(super) struct Facts {
     pub(super) access: Access,
     /// The files with the certificates that this process shows to others, or trusts.
     pub(super) certificates: Vec<(PathBuf, CertificateValidity)>,
+    /// A renewed certificate that this process does not use, and the reason.
+    pub(super) refused_certificate: Option<(PathBuf, String)>,
     pub(super) machine: Option<Machine>,
     pub(super) log: Option<LogSummary>,
     pub(super) data_dir: Option<DataDir>,

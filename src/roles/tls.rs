@@ -34,9 +34,16 @@ fn version(version: TlsVersion) -> Version {
     }
 }
 
+fn key_pair((certificate, key): (PathBuf, PathBuf)) -> KeyPair {
+    KeyPair { certificate, key }
+}
+
 fn given_key_pair(files: &TlsFiles) -> Option<KeyPair> {
-    let (certificate, key) = files.cert_file.clone().zip(files.key_file.clone())?;
-    Some(KeyPair { certificate, key })
+    files.cert_file.clone().zip(files.key_file.clone()).map(key_pair)
+}
+
+fn has_tls_endpoint(config: &GatewayConfig) -> bool {
+    config.endpoints.iter().any(|endpoint| go::uses_tls(endpoint))
 }
 
 fn allowed_certificates(files: &TlsFiles) -> AllowedCertificates {
@@ -120,9 +127,15 @@ pub(super) fn member(config: &ServerConfig) -> anyhow::Result<(Option<Acceptor>,
 /// Returns the files with the certificates that a member was given.
 pub(super) fn member_certificates(config: &ServerConfig) -> CertificateFiles {
     let (clients, peers) = (&config.client_tls, &config.peer_tls);
+    let peer_client = peers.client_cert_file.clone().zip(peers.client_key_file.clone());
     CertificateFiles {
         own: [&clients.cert_file, &peers.cert_file, &peers.client_cert_file].into_iter().flatten().cloned().collect(),
         authorities: clients.trusted_ca_file.iter().chain(&peers.trusted_ca_file).cloned().collect(),
+        reloaded: [given_key_pair(clients), given_key_pair(peers), peer_client.map(key_pair)]
+            .into_iter()
+            .flatten()
+            .collect(),
+        anonymous: None,
     }
 }
 
@@ -133,6 +146,12 @@ pub(super) fn gateway_certificates(config: &GatewayConfig) -> CertificateFiles {
     CertificateFiles {
         own: clients.cert_file.iter().chain(shown_upstream).cloned().collect(),
         authorities: clients.trusted_ca_file.iter().chain(&upstream.authorities).cloned().collect(),
+        reloaded: given_key_pair(clients).into_iter().chain(upstream.identity.clone().map(key_pair)).collect(),
+        anonymous: upstream
+            .identity
+            .clone()
+            .map(key_pair)
+            .filter(|_| !upstream.allow_common_name && has_tls_endpoint(config)),
     }
 }
 
@@ -227,10 +246,10 @@ pub(super) fn gateway_clients(config: &GatewayConfig) -> anyhow::Result<Option<A
 /// Returns the TLS settings for the endpoints; `None` if no endpoint uses TLS.
 pub(super) fn upstream_options(config: &GatewayConfig) -> anyhow::Result<Option<ClientOptions>> {
     let tls = &config.tls.upstream;
-    if !config.endpoints.iter().any(|endpoint| go::uses_tls(endpoint)) {
+    if !has_tls_endpoint(config) {
         return Ok(None);
     }
-    let identity = tls.identity.clone().map(|(certificate, key)| KeyPair { certificate, key });
+    let identity = tls.identity.clone().map(key_pair);
     if let Some(identity) = &identity
         && let Some(name) = identity.common_name()?
     {

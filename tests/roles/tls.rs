@@ -123,6 +123,21 @@ async fn the_doctor_and_the_member_itself_report_an_expired_certificate() {
 }
 
 #[tokio::test]
+async fn a_member_reports_a_renewed_certificate_that_it_cannot_use() {
+    let dir = tempfile::tempdir().unwrap();
+    let authority = Authority::new_in(dir.path(), "ca");
+    let [pair, renewed] = ["member", "renewed"].map(|name| authority.sign(name, &CertificateSpec::good(name)));
+    let flags = [format!("--cert-file={}", pair.certificate.display()), format!("--key-file={}", pair.key.display())];
+    let server = Role::member(dir.path(), &dir.path().join("data"), "https", &[&flags[0], &flags[1]]);
+    std::fs::rename(renewed.certificate, pair.certificate).unwrap();
+    let connector = connector(ServerVerification::InsecureSkip);
+    let is_reported = async || {
+        server.ask(&connector, "/forebay/v1/doctor", "").await.contains("stays in use, and may expire: the key")
+    };
+    server.wait_until("the doctor reports the certificate without its key", is_reported).await;
+}
+
+#[tokio::test]
 async fn a_member_reports_a_ca_file_in_which_every_certificate_has_expired() {
     let dir = tempfile::tempdir().unwrap();
     let authority = Authority::new_in(dir.path(), "ca");

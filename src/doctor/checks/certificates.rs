@@ -1,6 +1,6 @@
 //! Checks whether a certificate expires soon.
 
-use std::time::Duration;
+use std::{path::Path, time::Duration};
 
 use forebay_edge::tls::CertificateValidity;
 
@@ -18,13 +18,19 @@ fn overdue_at(validity: CertificateValidity) -> i64 {
 
 /// Reports the certificate that is the first to be overdue. `now` is Unix time. Returns `None` without TLS.
 pub(super) fn expiry(facts: &Facts, now: i64) -> Option<Finding> {
+    let show = |path: &Path| format!("openssl x509 -noout -subject -dates -in {}", shell(&path.display().to_string()));
+    if let Some((path, reason)) = &facts.refused_certificate {
+        return Some(warn(
+            "tls",
+            format!("the previous certificate stays in use, and may expire: {reason}"),
+            show(path),
+        ));
+    }
     let shown = facts.endpoints.iter().filter_map(|endpoint| {
         Some((endpoint.certificate?, format!("of {}", endpoint.url), facts.access.handshake(&endpoint.url)))
     });
-    let stored = facts.certificates.iter().map(|(path, validity)| {
-        let path = path.display().to_string();
-        (*validity, format!("in {path}"), format!("openssl x509 -noout -subject -dates -in {}", shell(&path)))
-    });
+    let stored =
+        facts.certificates.iter().map(|(path, validity)| (*validity, format!("in {}", path.display()), show(path)));
     let (validity, source, next) = shown.chain(stored).min_by_key(|(validity, ..)| overdue_at(*validity))?;
     let time = format_duration(Duration::from_secs(validity.not_after.abs_diff(now)));
     let evidence = match now <= validity.not_after {
