@@ -157,7 +157,12 @@ async fn replace(
         // A gateway would list its own URL for every member.
         list.metadata_mut().insert(MEMBER_URLS_KEY, MetadataValue::from_static("true"));
         let listed = ClusterClient::new(session.channel.clone()).member_list(list).await;
-        Ok(listed.context("the cluster does not work without this member")?.into_inner())
+        let needs_user = listed.as_ref().is_err_and(|status| Error::UserEmpty.matches(status));
+        let problem = match needs_user {
+            true => "auth is enabled, so add --user root:PASSWORD",
+            false => "the cluster does not work without this member",
+        };
+        Ok(listed.context(problem)?.into_inner())
     };
     let (session, listed) = settings.live.first(list).await?;
     let mut cluster = ClusterClient::new(session.channel.clone());

@@ -36,6 +36,7 @@ tests! {
     Light commands_with_cluster_reach_each_member_behind_a_gateway;
     Light a_new_watch_works_after_the_token_has_expired;
     Light the_password_is_read_once_for_all_endpoints;
+    Light a_member_that_is_down_does_not_hide_the_status_of_others_with_auth;
     Light endpoints_may_be_written_as_for_etcdctl;
     Light a_log_gets_the_reason_why_there_is_no_connection;
     Light endpoints_that_accept_and_do_not_serve_get_no_request;
@@ -151,6 +152,15 @@ async fn the_password_is_read_once_for_all_endpoints() -> anyhow::Result<()> {
             run(&endpoints, &[&["--user=root", SLOW_LOGIN, "--command-timeout=60s"], command].concat(), "secret\n")?;
         assert_eq!((status, output.matches("Password:").count()), (Some(0), 1), "{command:?}: {output}");
     }
+    Ok(())
+}
+
+async fn a_member_that_is_down_does_not_hide_the_status_of_others_with_auth() -> anyhow::Result<()> {
+    let target = member_with_auth(&[]).await?;
+    let endpoints = format!("{},{}", forebay_loadtest::process::free_address()?, target.client);
+    let words = ["--user=root:secret", "--dial-timeout=10s", "--command-timeout=60s", "endpoint", "status"];
+    let (status, output) = run(&endpoints, &words, "")?;
+    assert!(status == Some(2) && output.contains(&format!("{}, ", target.client)), "{status:?}: {output}");
     Ok(())
 }
 

@@ -126,31 +126,44 @@ pub async fn ask_status(client: &Client, until: Option<Instant>) -> Result<Statu
     client.call(RetryPolicy::Safe, until, StatusRequest {}, send).await
 }
 
-/// Sends a request to one endpoint after another. Returns the responses, and the last error if there was one.
+/// Sends a request to one endpoint after another. Returns the responses, and the last failure if there was one.
+///
+/// A member that does not answer the login gives etcdctl's failure, but does not hide the responses of the others.
 async fn each<A>(
     call: &Call,
     what: &str,
     ask: impl AsyncFn(&Client, Option<Instant>) -> Result<A, Error>,
-) -> Result<(Vec<(String, A)>, Option<Error>), Failure> {
-    let (mut answers, mut failed) = (Vec::new(), None);
+    failure: fn(Error) -> Failure,
+) -> Result<(Vec<(String, A)>, Option<Failure>), Failure> {
+    let (mut answers, mut failed, mut failed_login) = (Vec::new(), None, None);
     for endpoint in endpoints(call).await? {
-        let client = connect(call.settings(vec![endpoint.clone()])?).await?;
+        let client = match Client::new(call.settings(vec![endpoint.clone()])?).await {
+            Ok(client) => client,
+            Err(error @ Error::Deadline { .. }) => {
+                failed_login = Some(Failure::request(status::CONNECTION, &error));
+                continue;
+            }
+            Err(error) => return Err(Failure::request(status::CONNECTION, &error)),
+        };
         match ask(&client, call.deadline()).await {
             Ok(answer) => answers.push((endpoint, answer)),
             Err(error) => {
                 screen::print_error(&format!("Failed to get the {what} of endpoint {endpoint} ({error})"));
                 error.hint().inspect(|hint| screen::print_hint(hint));
-                failed = Some(error);
+                failed = Some(failure(error));
             }
         }
     }
-    Ok((answers, failed))
+    match failed_login {
+        Some(failure) if answers.is_empty() => Err(failure),
+        failed_login => Ok((answers, failed_login.or(failed))),
+    }
 }
 
 pub async fn status(call: Rc<Call>) -> CommandResult {
-    let (answers, failed) = each(&call, "status", ask_status).await?;
+    let (answers, failed) = each(&call, "status", ask_status, |_| Failure::already_printed()).await?;
     call.print(&answers.into_iter().map(|(endpoint, answer)| EndpointStatus { endpoint, answer }).collect::<Vec<_>>())?;
-    if failed.is_some() { Err(Failure::already_printed()) } else { Ok(()) }
+    failed.map_or(Ok(()), Err)
 }
 
 pub async fn hash(call: Rc<Call>) -> CommandResult {
@@ -159,9 +172,9 @@ pub async fn hash(call: Rc<Call>) -> CommandResult {
         let send = async |channel, ask| stubs::maintenance(channel).hash_kv(ask).await;
         client.call(RetryPolicy::Safe, until, HashKvRequest { revision }, send).await
     };
-    let (answers, failed) = each(&call, "hash", ask).await?;
+    let (answers, failed) = each(&call, "hash", ask, Failure::from).await?;
     call.print(&answers.into_iter().map(|(endpoint, answer)| EndpointHash { endpoint, answer }).collect::<Vec<_>>())?;
-    failed.map_or(Ok(()), |error| Err(error.into()))
+    failed.map_or(Ok(()), Err)
 }
 
 pub async fn defragment(call: Rc<Call>) -> CommandResult {
