@@ -24,7 +24,9 @@ mod response;
 mod stack;
 pub mod upstream;
 
-pub use admission::{Admission, AdmissionConfig, LocalMember, PolicyError, PolicyFile};
+pub use admission::{
+    Admission, AdmissionConfig, LocalMember, PolicyError, PolicyFile, quotas::upstream_quotas::warn_if_renamed,
+};
 pub use config::{Config, EndpointSync, MAX_MESSAGE_BYTES};
 pub use gateway::Gateway;
 pub use gateway_id::GatewayId;

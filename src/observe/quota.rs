@@ -16,7 +16,10 @@ use crate::{
 
 /// The response of `/forebay/v1/quota`.
 #[derive(Debug, Deserialize)]
+#[serde(rename_all = "camelCase")]
 struct Quotas {
+    #[serde(default)]
+    storing_denied: bool,
     quotas: Vec<Quota>,
     budgets: Vec<Budget>,
 }
@@ -55,6 +58,12 @@ pub fn quota(args: &[String]) -> Result<ExitCode, Problem> {
         return Ok(print(&text));
     }
     let quotas: Quotas = parse_json(&text)?;
+    if quotas.storing_denied {
+        print_error(
+            "warning: any quotas under forebay/quotas/ stay in force and are not shown, because the gateway has no \
+             --upstream-user with the role root\n",
+        );
+    }
     for Quota { quota, mode, .. } in quotas.quotas.iter().filter(|quota| quota.bytes_uncounted) {
         let effect = if mode == "Shadow" { "counted in Shadow mode" } else { "enforced" };
         print_error(&format!(

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use forebay_gateway::PolicyFile;
+use forebay_gateway::{PolicyFile, warn_if_renamed};
 use forebay_policies::{Mode, Policy, Quota};
 use forebay_server::Member;
 use prometheus::{IntGauge, Registry};
@@ -35,6 +35,7 @@ pub async fn keep_in_sync(member: Member, mut file: PolicyFile, mut policy: Poli
         match file.reload().await {
             None => {}
             Some(Ok(changed)) => {
+                warn_if_renamed(&policy, &changed);
                 policy = changed;
                 is_current.set(1);
             }

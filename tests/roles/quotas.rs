@@ -177,6 +177,7 @@ fn a_gateway_that_loses_its_permission_leaves_its_quota_to_the_cluster() {
     wait_for_report(dir, &gateway, r#""resource":"bytes""#);
     enable_auth(dir, &member);
     wait_for_report(dir, &gateway, r#""budgets":[]"#);
+    wait_for_report(dir, &gateway, r#""storingDenied":true"#);
     ctl(dir, &gateway, "--user=alice:secret put /a/2 v").unwrap();
     assert!(ctl(dir, &gateway, "--user=alice:secret put /a/3 v").unwrap_err().contains("quota small exceeded"));
     ctl(dir, &member, "--user=root:secret del --prefix forebay/quotas/").unwrap();

@@ -128,7 +128,7 @@ impl AdmissionState {
             json!({"quota": &*quota, "prefix": prefix, "resource": resource, "used": used, "hard": hard})
         });
         let budgets: Vec<Value> = budgets.collect();
-        json!({"quotas": quotas, "budgets": budgets})
+        json!({"quotas": quotas, "budgets": budgets, "storingDenied": self.upstream_quotas.is_denied()})
     }
 }
 

@@ -22,6 +22,7 @@ use super::{
     guard, undecided,
 };
 use crate::{
+    admission::refusal::{Refusal, RefusalKind},
     own_calls::gateway_client::GatewayClient,
     request::{
         admitted::AdmittedRequest,
@@ -39,6 +40,8 @@ const BUSY: [Code; 4] = [Code::Unavailable, Code::DeadlineExceeded, Code::Resour
 pub(super) enum ReadFailure {
     /// The upstream returned this status.
     Status(HeaderMap),
+    /// The client may use its own keys, but neither it nor the gateway's user may count the budget.
+    Uncountable,
     Call(CallFailure),
 }
 
@@ -101,7 +104,7 @@ impl<S: Handler> QuotaCaller<'_, S> {
                              prefix and forebay/quota/"
                         );
                     }
-                    ReadFailure::Status(status)
+                    ReadFailure::Uncountable
                 })
             }
             (read, _) => read,
@@ -208,6 +211,10 @@ pub(super) async fn in_time<T>(
     match time::timeout_at(until, read).await {
         Ok(Ok(found)) => Ok(found),
         Ok(Err(ReadFailure::Call(failure))) => Err(Err(failure)),
+        Ok(Err(ReadFailure::Uncountable)) => {
+            let kind = RefusalKind::Invalid(Error::PermissionDenied);
+            Err(Ok(Refusal { rule: quota.name.as_str().into(), reason: "quota-uncountable", kind }.response()))
+        }
         Ok(Err(ReadFailure::Status(status))) if !grpc::code(&status).is_some_and(|code| BUSY.contains(&code)) => {
             Err(Ok(status_response(status)))
         }

@@ -35,6 +35,7 @@ impl<S: Handler> QuotaLayer<S> {
         let is_refused = match self.would_exceed(upstream, demand).await {
             Ok(exceeds) => exceeds,
             // An enforced quota passes a denial on. A client without access to its own keys fails in any mode.
+            Err(ReadFailure::Uncountable) => upstream.count_existing(&demand.keys, LATEST).await.is_ok(),
             Err(ReadFailure::Status(status)) => {
                 grpc::code(&status) == Some(Code::PermissionDenied)
                     && upstream.count_existing(&demand.keys, LATEST).await.is_ok()

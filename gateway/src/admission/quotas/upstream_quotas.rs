@@ -51,6 +51,8 @@ struct QuotaReport {
     usage: Vec<BudgetUsage>,
     /// True if the upstream has responded that it takes no quotas from this gateway.
     is_declined: bool,
+    /// True if the reason is a missing permission. The upstream may then enforce quotas that the gateway cannot see.
+    is_denied: bool,
 }
 
 impl UpstreamQuotas {
@@ -86,14 +88,27 @@ impl UpstreamQuotas {
         self.report.load().is_declined
     }
 
+    /// Returns true if the gateway may neither store quotas in the upstream nor see those that are stored.
+    pub(crate) fn is_denied(&self) -> bool {
+        self.report.load().is_denied
+    }
+
     fn clear(&self, is_declined: bool) {
         self.report.store(Arc::new(QuotaReport { is_declined, ..QuotaReport::default() }));
     }
 
-    /// Remembers the confirmed quotas, because the cluster enforces them whether or not the gateway may ask for them.
-    fn record_denial(&self) {
+    /// After a denial, the confirmed quotas are kept: the cluster enforces them whether or not the gateway may ask.
+    fn record_failure(&self, status: &Status) {
+        if denial(status.message()).is_none() {
+            return self.clear(status.code() == Code::Unimplemented);
+        }
         let quotas = self.report.load().quotas.clone();
-        self.report.store(Arc::new(QuotaReport { quotas, is_declined: true, ..QuotaReport::default() }));
+        self.report.store(Arc::new(QuotaReport {
+            quotas,
+            is_declined: true,
+            is_denied: true,
+            ..QuotaReport::default()
+        }));
     }
 
     fn record_response(&self, policy: &Policy, response: &HoldResponse) {
@@ -105,7 +120,7 @@ impl UpstreamQuotas {
         let own = enforced(policy);
         let leftover = if own.is_empty() { confirmed.clone() } else { Vec::new() };
         let quotas = own.into_iter().filter(|quota| confirmed.contains(quota)).collect();
-        self.report.store(Arc::new(QuotaReport { quotas, leftover, usage, is_declined: false }));
+        self.report.store(Arc::new(QuotaReport { quotas, leftover, usage, ..QuotaReport::default() }));
     }
 
     /// Asks for the usage now, because an operator who has just seen a refusal must not get the last poll's.
@@ -182,10 +197,7 @@ impl Admission {
                     // An etcd does not know the method, and a cluster of ours may deny the gateway permission. The
                     // gateway enforces the quotas then, as far as it can.
                     Err(status) if status.code() != Code::Unavailable => {
-                        match denial(status.message()) {
-                            Some(_) => self.0.upstream_quotas.record_denial(),
-                            None => self.0.upstream_quotas.clear(status.code() == Code::Unimplemented),
-                        }
+                        self.0.upstream_quotas.record_failure(&status);
                         if status.code() != Code::Unimplemented && !std::mem::replace(&mut has_warned, true) {
                             tracing::warn!(
                                 error = status.message(),
@@ -212,8 +224,8 @@ impl Admission {
         let response = match send_quotas(gateway_client, policy, Bytes::new()).await {
             Ok(response) => response,
             Err(status) if status.code() == Code::Unavailable => return true,
-            Err(_) => {
-                self.0.upstream_quotas.clear(false);
+            Err(status) => {
+                self.0.upstream_quotas.record_failure(&status);
                 return false;
             }
         };
@@ -233,7 +245,7 @@ impl Admission {
 
 /// Warns if a policy with enforced quotas gets another name. Other gateways may still use the old one, so its quotas
 /// stay.
-pub(crate) fn warn_if_renamed(old: &Policy, new: &Policy) {
+pub fn warn_if_renamed(old: &Policy, new: &Policy) {
     if stored_name(old) != stored_name(new) && !enforced(old).is_empty() {
         tracing::warn!(
             key = stored_key(old),

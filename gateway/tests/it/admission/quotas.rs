@@ -548,6 +548,19 @@ async fn a_user_needs_permissions_only_for_its_own_keys() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_quota_that_nobody_may_count_is_named_in_the_refusal() {
+    let store = TxnStore::default();
+    store.0.lock().denies_all_counts = true;
+    let gateway = gateway(&store, objects(3, ""));
+    let running = gateway.clone();
+    tokio::spawn(async move { running.run(None).await });
+    time::sleep(Duration::from_secs(1)).await;
+    let refused = put(&gateway, "/q/a").await;
+    assert_eq!(refused.status(), (7, "etcdserver: permission denied".into()));
+    assert_eq!(refused.headers["forebay-reason"], "quota-uncountable");
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_full_budget_refuses_growth_and_nothing_else() {
     let store = TxnStore::default();
     let gateway = gateway(&store, objects(3, ""));
