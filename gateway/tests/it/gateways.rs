@@ -1,6 +1,6 @@
 //! Builds gateways for tests, and reads their metrics.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use forebay_edge::{Api, Service};
 use forebay_gateway::{
@@ -8,6 +8,7 @@ use forebay_gateway::{
     upstream::{Address, Connector, PlainConnector, Pool},
 };
 use prometheus::Registry;
+use tokio::time::timeout;
 
 /// Builds a gateway in front of a service in this process.
 pub(crate) fn local_gateway(config: &Config, upstream: impl Service) -> (Gateway, Registry) {
@@ -34,6 +35,13 @@ pub(crate) fn remote_gateway(
 /// Like [`remote_gateway`], over TCP and with the default number of connections.
 pub(crate) fn tcp_gateway(config: &Config, endpoints: &str) -> (Gateway, Pool, Registry) {
     remote_gateway(config, endpoints, PoolConfig::default().connections, Arc::new(PlainConnector))
+}
+
+/// Like [`tcp_gateway`], but waits until it has connected.
+pub(crate) async fn connected_gateway(config: &Config, endpoints: &str) -> Gateway {
+    let (gateway, pool, _) = tcp_gateway(config, endpoints);
+    timeout(Duration::from_secs(10), pool.ready()).await.expect("the gateway connects");
+    gateway
 }
 
 /// Returns the sum of a metric over all series with this label value, or over all series if `label` is empty.

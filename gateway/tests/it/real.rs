@@ -20,13 +20,12 @@ use tokio::time::timeout;
 use crate::{
     client::{CallResult, Reader, Writer, call, request, with_body},
     etcd::{Etcd, RELEASES, connect},
-    gateways::tcp_gateway,
+    gateways::connected_gateway,
 };
 
 /// Starts a gateway on a socket in front of a member, and connects a client to it.
 async fn gateway(etcd: &Etcd, config: Config) -> Api {
-    let (gateway, pool, _) = tcp_gateway(&config, &etcd.url);
-    timeout(Duration::from_secs(10), pool.ready()).await.expect("the gateway connects");
+    let gateway = connected_gateway(&config, &etcd.url).await;
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
     let api = gateway.api();

@@ -30,7 +30,7 @@ use tokio::{
 use crate::{
     client::{Reader, Writer, call, collect, request, with_body},
     etcd::{Cluster, RELEASES, connect},
-    gateways::{metric_sum, tcp_gateway},
+    gateways::{connected_gateway, metric_sum, tcp_gateway},
 };
 
 const CLIENTS: usize = 8;
@@ -75,8 +75,7 @@ async fn run_client(api: Api, client: usize, stop: Arc<AtomicBool>) -> ClientRes
 async fn a_rolling_restart_causes_only_election_errors_and_loses_no_write() {
     let _turn = CLUSTERS.lock().await;
     let Some(mut cluster) = Cluster::start("3.7", 3).await else { return };
-    let (gateway, pool, _) = tcp_gateway(&Config::default(), &cluster.urls().join(","));
-    timeout(Duration::from_secs(10), pool.ready()).await.expect("the gateway connects");
+    let gateway = connected_gateway(&Config::default(), &cluster.urls().join(",")).await;
     let api = gateway.api();
 
     let stop = Arc::new(AtomicBool::new(false));
@@ -146,8 +145,7 @@ async fn no_member_that_stops_waits_for_a_stream_of_the_gateway() {
 async fn a_snapshot_finishes_at_a_member_that_stops() {
     let _turn = CLUSTERS.lock().await;
     let Some(mut cluster) = Cluster::start("3.7", 1).await else { return };
-    let (gateway, pool, _) = tcp_gateway(&Config::default(), &cluster.urls().join(","));
-    timeout(Duration::from_secs(10), pool.ready()).await.expect("the gateway connects");
+    let gateway = connected_gateway(&Config::default(), &cluster.urls().join(",")).await;
     let api = gateway.api();
     for key in 0..8 {
         let put = pb::PutRequest { key: key.to_string().into(), value: vec![0; 1 << 20].into(), ..Default::default() };
