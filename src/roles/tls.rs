@@ -42,6 +42,10 @@ fn given_key_pair(files: &TlsFiles) -> Option<KeyPair> {
     files.cert_file.clone().zip(files.key_file.clone()).map(key_pair)
 }
 
+fn given_client_key_pair(files: &TlsFiles) -> Option<KeyPair> {
+    files.client_cert_file.clone().zip(files.client_key_file.clone()).map(key_pair)
+}
+
 fn has_tls_endpoint(config: &GatewayConfig) -> bool {
     config.endpoints.iter().any(|endpoint| go::uses_tls(endpoint))
 }
@@ -127,11 +131,10 @@ pub(super) fn member(config: &ServerConfig) -> anyhow::Result<(Option<Acceptor>,
 /// Returns the files with the certificates that a member was given.
 pub(super) fn member_certificates(config: &ServerConfig) -> CertificateFiles {
     let (clients, peers) = (&config.client_tls, &config.peer_tls);
-    let peer_client = peers.client_cert_file.clone().zip(peers.client_key_file.clone());
     CertificateFiles {
         own: [&clients.cert_file, &peers.cert_file, &peers.client_cert_file].into_iter().flatten().cloned().collect(),
         authorities: clients.trusted_ca_file.iter().chain(&peers.trusted_ca_file).cloned().collect(),
-        reloaded: [given_key_pair(clients), given_key_pair(peers), peer_client.map(key_pair)]
+        reloaded: [given_key_pair(clients), given_key_pair(peers), given_client_key_pair(peers)]
             .into_iter()
             .flatten()
             .collect(),
@@ -191,10 +194,7 @@ fn member_peers(config: &ServerConfig) -> anyhow::Result<PeerTls> {
         None if files.auto_tls && files.cert_file.is_none() => ServerVerification::InsecureSkip,
         None => ServerVerification::System,
     };
-    let shown = match (&files.client_cert_file, &files.client_key_file) {
-        (Some(certificate), Some(key)) => Some(KeyPair { certificate: certificate.clone(), key: key.clone() }),
-        _ => identity,
-    };
+    let shown = given_client_key_pair(files).or(identity);
     // Without a CA of the cluster's own, any host could have a trusted certificate.
     let discovery = config.discovery.as_ref().filter(|_| files.trusted_ca_file.is_none() && !config.member.has_wal());
     let server_name = discovery.map(|discovery| discovery.domain.clone());
