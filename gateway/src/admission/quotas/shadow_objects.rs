@@ -34,13 +34,12 @@ impl<S: Handler> QuotaLayer<S> {
     pub(super) async fn count_shadowed(&self, upstream: &QuotaCaller<'_, S>, demand: &BudgetDemand<'_>) {
         let is_refused = match self.would_exceed(upstream, demand).await {
             Ok(exceeds) => exceeds,
-            // An enforced quota passes a denial on. A client without access to its own keys fails in any mode.
-            Err(ReadFailure::Uncountable) => upstream.count_existing(&demand.keys, LATEST).await.is_ok(),
-            Err(ReadFailure::Status(status)) => {
-                grpc::code(&status) == Some(Code::PermissionDenied)
-                    && upstream.count_existing(&demand.keys, LATEST).await.is_ok()
-            }
+            Err(ReadFailure::Status(status)) if grpc::code(&status) != Some(Code::PermissionDenied) => false,
             Err(ReadFailure::Call(_)) => false,
+            // An enforced quota passes a denial on. A client without access to its own keys fails in any mode.
+            Err(ReadFailure::Uncountable | ReadFailure::Status(_)) => {
+                upstream.count_existing(&demand.keys, LATEST).await.is_ok()
+            }
         };
         if is_refused {
             self.count_shadow(demand.quota);
