@@ -269,6 +269,16 @@ impl Policy {
         self
     }
 
+    /// The name under which a cluster stores the policy's quotas.
+    pub fn stored_name(&self) -> &str {
+        if self.name.is_empty() { "policy" } else { &self.name }
+    }
+
+    /// The quotas that a cluster stores: those that are not in Shadow mode.
+    pub fn enforced_quotas(&self) -> Vec<Quota> {
+        self.quotas.iter().filter(|quota| quota.mode == Mode::Enforce).cloned().collect()
+    }
+
     /// The rule with this ID, which must come from this policy.
     pub fn rule(&self, id: RuleId) -> &Rule {
         &self.rules[id.0]

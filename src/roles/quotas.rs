@@ -3,15 +3,13 @@
 use std::time::Duration;
 
 use forebay_gateway::{PolicyFile, warn_if_renamed};
-use forebay_policies::{Mode, Policy, Quota};
+use forebay_policies::{Mode, Policy};
 use forebay_server::Member;
 use prometheus::{IntGauge, Registry};
 use tokio::time;
 
 /// How often the file is read, and how soon a failure is retried.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The name of a policy that has none.
-const NAMELESS: &str = "policy";
 
 /// Registers the gauge that says whether the policy file can be used. It has the name that it has in a gateway.
 pub fn register_is_current(registry: &Registry) -> prometheus::Result<IntGauge> {
@@ -44,8 +42,7 @@ pub async fn keep_in_sync(member: Member, mut file: PolicyFile, mut policy: Poli
                 is_current.set(0);
             }
         }
-        let enforced: Vec<Quota> = policy.quotas.iter().filter(|quota| quota.mode == Mode::Enforce).cloned().collect();
-        let name = if policy.name.is_empty() { NAMELESS } else { &policy.name };
+        let (name, enforced) = (policy.stored_name(), policy.enforced_quotas());
         if stored.as_ref() == Some(&policy) {
             if enforced.is_empty() || !member.stored_quotas(name).is_empty() {
                 continue;

@@ -12,7 +12,7 @@ use std::{
 use arc_swap::ArcSwap;
 use bytes::Bytes;
 use forebay_policies::{
-    Mode, Policy, Quota,
+    Policy, Quota,
     file::{quotas_from_json, quotas_to_json},
 };
 use forebay_proto::{
@@ -34,8 +34,6 @@ const POLL_INTERVAL: Duration = Duration::from_secs(5);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the operator waits for the present usage. A member takes longer while one of its peers hangs.
 const REFRESH_MAX: Duration = Duration::from_millis(300);
-/// The name that is sent for a policy without a name.
-const DEFAULT_POLICY_NAME: &str = "policy";
 
 /// The quotas that the upstream has confirmed.
 #[derive(Default)]
@@ -117,7 +115,7 @@ impl UpstreamQuotas {
         }
         let confirmed = quotas_from_json(&response.quotas).unwrap_or_default();
         let usage = usage_of(&confirmed, response);
-        let own = enforced(policy);
+        let own = policy.enforced_quotas();
         let leftover = if own.is_empty() { confirmed.clone() } else { Vec::new() };
         let quotas = own.into_iter().filter(|quota| confirmed.contains(quota)).collect();
         self.report.store(Arc::new(QuotaReport { quotas, leftover, usage, ..QuotaReport::default() }));
@@ -155,10 +153,6 @@ fn usage_of(quotas: &[Quota], response: &HoldResponse) -> Vec<BudgetUsage> {
     usage.flatten().flatten().collect()
 }
 
-fn enforced(policy: &Policy) -> Vec<Quota> {
-    policy.quotas.iter().filter(|quota| quota.mode == Mode::Enforce).cloned().collect()
-}
-
 impl Admission {
     /// Sends the quotas to the upstream for as long as the future is polled.
     pub(crate) async fn announce_quotas(&self, gateway_client: &GatewayClient) {
@@ -166,7 +160,7 @@ impl Admission {
         let (mut may_have_leftover, leftover_warning, mut has_warned) = (true, Once::new(), false);
         loop {
             let active_policy = self.0.active_policy.load_full();
-            let quotas = enforced(&active_policy.policy);
+            let quotas = active_policy.policy.enforced_quotas();
             let (json, has_any) = (quotas_to_json(&quotas), !quotas.is_empty());
             if has_any || last_sent.is_some() {
                 let is_new = last_sent.as_ref() != Some(&json);
@@ -246,7 +240,7 @@ impl Admission {
 /// Warns if a policy with enforced quotas gets another name. Other gateways may still use the old one, so its quotas
 /// stay.
 pub fn warn_if_renamed(old: &Policy, new: &Policy) {
-    if stored_name(old) != stored_name(new) && !enforced(old).is_empty() {
+    if old.stored_name() != new.stored_name() && !old.enforced_quotas().is_empty() {
         tracing::warn!(
             key = stored_key(old),
             "the policy has a new name. A cluster of Forebay members still enforces the quotas of the old one; to lift \
@@ -257,13 +251,9 @@ pub fn warn_if_renamed(old: &Policy, new: &Policy) {
 
 /// Returns the key under which a cluster stores the quotas of a policy.
 pub(crate) fn stored_key(policy: &Policy) -> String {
-    format!("{QUOTA_RECORDS}{}", stored_name(policy))
-}
-
-fn stored_name(policy: &Policy) -> &str {
-    if policy.name.is_empty() { DEFAULT_POLICY_NAME } else { &policy.name }
+    format!("{QUOTA_RECORDS}{}", policy.stored_name())
 }
 
 async fn send_quotas(gateway_client: &GatewayClient, policy: &Policy, quotas: Bytes) -> Result<HoldResponse, Status> {
-    gateway_client.unary(HOLD, &HoldRequest { policy: stored_name(policy).to_owned(), quotas }, REQUEST_TIMEOUT).await
+    gateway_client.unary(HOLD, &HoldRequest { policy: policy.stored_name().to_owned(), quotas }, REQUEST_TIMEOUT).await
 }
