@@ -16,6 +16,16 @@
 
 use std::time::{Duration, Instant};
 
+/// The factor by which latencies may exceed the normal ones without counting as overload. With a value nearer to 1,
+/// every variation would lower the limit.
+const TOLERANCE: f64 = 1.05;
+/// The fraction of the difference to a new limit that is applied at once.
+const SMOOTHING: f64 = 0.2;
+/// The time during which latencies are collected before they are evaluated.
+const WINDOW: Duration = Duration::from_millis(100);
+/// The number of windows that the long mean covers.
+const LONG_WINDOWS: f64 = 600.0;
+
 /// The parameters of an [`AdaptiveLimit`].
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct GradientConfig {
@@ -24,28 +34,11 @@ pub struct GradientConfig {
     pub min: u32,
     /// The highest limit. If it is too high, a sudden overload is noticed late.
     pub max: u32,
-    /// The factor by which latencies may exceed the normal ones without counting as overload. It must be more than 1.
-    /// With a value near 1, every variation lowers the limit.
-    pub tolerance: f64,
-    /// The fraction of the difference to a new limit that is applied at once.
-    pub smoothing: f64,
-    /// The time during which latencies are collected before they are evaluated.
-    pub window: Duration,
-    /// The number of windows that the long mean covers.
-    pub long_windows: f64,
 }
 
 impl Default for GradientConfig {
     fn default() -> GradientConfig {
-        GradientConfig {
-            initial: 40,
-            min: 20,
-            max: 1_000,
-            tolerance: 1.05,
-            smoothing: 0.2,
-            window: Duration::from_millis(100),
-            long_windows: 600.0,
-        }
+        GradientConfig { initial: 40, min: 20, max: 1_000 }
     }
 }
 
@@ -140,7 +133,7 @@ impl AdaptiveLimit {
             UpstreamOutcome::Overloaded => window.overloaded = true,
         }
         let ripe = window.samples >= SAMPLES_MIN || window.overloaded;
-        if !ripe || now.saturating_duration_since(since) < self.gradient.window {
+        if !ripe || now.saturating_duration_since(since) < WINDOW {
             return None;
         }
         let window = std::mem::take(&mut self.window);
@@ -150,7 +143,7 @@ impl AdaptiveLimit {
     }
 
     fn update(&mut self, window: &SampleWindow) {
-        let GradientConfig { min, max, tolerance, smoothing, long_windows, .. } = self.gradient;
+        let GradientConfig { min, max, .. } = self.gradient;
         let bounded = |limit: f64| limit.clamp(f64::from(min), f64::from(max));
         if window.overloaded {
             self.limit = bounded(self.limit * 0.9);
@@ -160,15 +153,15 @@ impl AdaptiveLimit {
         self.windows_at_min = if used_up && self.limit() == min { self.windows_at_min.saturating_add(1) } else { 0 };
         let rising_windows = match used_up {
             true if self.windows_at_min > WINDOWS_AT_MIN => 4.0,
-            true => 10.0 * long_windows,
-            false => long_windows,
+            true => 10.0 * LONG_WINDOWS,
+            false => LONG_WINDOWS,
         };
         // The mean ratio of current to normal latencies, each compared within its cost class.
         let (mut ratios, mut samples) = (0.0, 0.0);
         for class in self.classes.iter_mut().filter(|class| class.samples > 0) {
             let count = f64::from(class.samples);
             let short = (class.nanos / count).max(1.0);
-            class.update(short, rising_windows, long_windows);
+            class.update(short, rising_windows);
             ratios += count * short / class.long;
             samples += count;
         }
@@ -176,24 +169,24 @@ impl AdaptiveLimit {
         if !used_up {
             return;
         }
-        let gradient = (tolerance * samples / ratios).clamp(0.5, 1.0);
+        let gradient = (TOLERANCE * samples / ratios).clamp(0.5, 1.0);
         // Allow a few requests to wait inside the upstream. Otherwise the limit could never be found to be too low.
         // Allow fewer of them as latencies approach the tolerance, because the limit would otherwise settle beyond it.
-        let left = ((tolerance - ratios / samples) / (tolerance - 1.0)).clamp(0.0, 1.0);
+        let left = ((TOLERANCE - ratios / samples) / (TOLERANCE - 1.0)).clamp(0.0, 1.0);
         let next = self.limit * gradient + (self.limit / 20.0 + 1.0) * left;
-        self.limit = bounded(self.limit * (1.0 - smoothing) + next * smoothing);
+        self.limit = bounded(self.limit * (1.0 - SMOOTHING) + next * SMOOTHING);
     }
 }
 
 impl CostClass {
     /// Ends a window in which requests of this class took `short` on average. The long mean covers `rising_windows`
-    /// if it rises, and `long_windows` if it falls.
-    fn update(&mut self, short: f64, rising_windows: f64, long_windows: f64) {
+    /// if it rises, and [`LONG_WINDOWS`] if it falls.
+    fn update(&mut self, short: f64, rising_windows: f64) {
         (self.samples, self.nanos) = (0, 0.0);
         if self.long == 0.0 {
             self.long = short;
         }
-        self.long += (short - self.long) / if short > self.long { rising_windows } else { long_windows };
+        self.long += (short - self.long) / if short > self.long { rising_windows } else { LONG_WINDOWS };
         if self.long / short > 2.0 {
             // The upstream was slow for a long time and is fast again. Adapt faster than the window would.
             self.long *= 0.9;

@@ -48,9 +48,8 @@ impl ActivePolicy {
             .iter_mut()
             .filter(|level| level.codel.needs_growth)
             .for_each(|level| level.codel.target = level.max_wait);
-        let [long_writes, long_scans] = [LONG_WRITES, LONG_SCANS].map(|seats| {
-            Seats::new(&in_order, GradientConfig { initial: seats, min: seats, max: seats, ..Default::default() })
-        });
+        let [long_writes, long_scans] = [LONG_WRITES, LONG_SCANS]
+            .map(|seats| Seats::new(&in_order, GradientConfig { initial: seats, min: seats, max: seats }));
         ActivePolicy { reads, writes, long_writes, long_scans, admitted, identity_rules, policy }
     }
 

@@ -102,7 +102,7 @@ struct Model<'p> {
 pub fn run(policy: &Policy, loads: &[Load], seed: u64) -> Vec<LoadResult> {
     #[expect(clippy::disallowed_methods, reason = "a simulation has to begin somewhere")]
     let begin = Instant::now();
-    let gradient = GradientConfig { initial: 20, min: 10, max: 200, ..GradientConfig::default() };
+    let gradient = GradientConfig { initial: 20, min: 10, max: 200 };
     let limit = AdaptiveLimit::new(gradient);
     let mut model = Model {
         policy,

@@ -226,7 +226,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn free_seats_count_while_others_wait_and_wake_them_when_they_are_given_back() {
-        let gradient = GradientConfig { initial: 20, min: 20, max: 20, ..GradientConfig::default() };
+        let gradient = GradientConfig { initial: 20, min: 20, max: 20 };
         let policy = Policy::builtin();
         let level = policy.levels.iter().position(|level| level.name == "workload").map(LevelId).expect("it has one");
         let seats = Seats::new(&policy.levels, gradient);
