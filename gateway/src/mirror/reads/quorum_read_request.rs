@@ -31,7 +31,7 @@ pub(super) const RANGES_MAX: usize = 128;
 /// Most bytes in the keys of several ranges. Every etcd accepts a request of this size.
 const BYTES_MAX: usize = 256 << 10;
 /// The key that a request reads if it checks no range.
-static DEFAULT_KEY: Bytes = Bytes::from_static(b"\0");
+const DEFAULT_KEY: Bytes = Bytes::from_static(b"\0");
 
 /// The response to the request.
 pub(super) type QuorumReadResult = Result<AnyResponse, Status>;
@@ -78,7 +78,7 @@ impl ReadChecks {
         serializable: bool,
         timeout: Duration,
     ) -> QuorumReadResult {
-        match self.request(&DEFAULT_KEY, serializable) {
+        match self.request(serializable) {
             QuorumReadRequest::Range(range) => caller.unary(RANGE, &range, identity, timeout).await,
             QuorumReadRequest::Txn(txn) => caller.read_txn(&txn, identity, timeout).await,
         }
@@ -108,10 +108,10 @@ impl ReadChecks {
         true
     }
 
-    /// Builds the request for all checks. Without ranges, it reads `key`, and fails if the caller may not read that
-    /// key.
-    fn request(&self, key: &Bytes, serializable: bool) -> QuorumReadRequest {
-        let own = RangeRequest { key: key.clone(), revision: self.revision, serializable, ..Default::default() };
+    /// Builds the request for all checks. Without ranges, it reads [`DEFAULT_KEY`], and fails if the caller may not
+    /// read that key.
+    fn request(&self, serializable: bool) -> QuorumReadRequest {
+        let own = RangeRequest { key: DEFAULT_KEY, revision: self.revision, serializable, ..Default::default() };
         if self.ranges.is_empty() {
             return QuorumReadRequest::Range(own);
         }
@@ -146,11 +146,11 @@ mod tests {
         let mut checks = ReadChecks::default();
         assert!(checks.add(&read_check(None, 0), RANGES_MAX));
         let expected = RangeRequest { key: KEY, ..Default::default() };
-        assert_eq!(checks.request(&KEY, false), QuorumReadRequest::Range(expected.clone()));
+        assert_eq!(checks.request(false), QuorumReadRequest::Range(expected.clone()));
         for revision in [9, 7, 8] {
             assert!(checks.add(&read_check(None, revision), RANGES_MAX));
         }
-        assert_eq!(checks.request(&KEY, false), QuorumReadRequest::Range(RangeRequest { revision: 7, ..expected }));
+        assert_eq!(checks.request(false), QuorumReadRequest::Range(RangeRequest { revision: 7, ..expected }));
     }
 
     #[test]
@@ -160,11 +160,11 @@ mod tests {
             assert!(checks.add(&read_check(Some((b"b", b"")), 0), RANGES_MAX));
             assert!(checks.add(&read_check(Some((b"c", b"\0")), 0), RANGES_MAX));
         }
-        let QuorumReadRequest::Txn(txn) = checks.request(&KEY, false) else { panic!("a txn") };
+        let QuorumReadRequest::Txn(txn) = checks.request(false) else { panic!("a txn") };
         assert!(txn.compare.is_empty() && txn.success.is_empty());
         assert_eq!(txn.failure.len(), 2, "each range once");
         assert!(checks.add(&read_check(Some((b"b", b"d")), 5), RANGES_MAX));
-        let QuorumReadRequest::Txn(txn) = checks.request(&KEY, true) else { panic!("a txn") };
+        let QuorumReadRequest::Txn(txn) = checks.request(true) else { panic!("a txn") };
         let ranges = |ops: &[RequestOp]| -> Vec<RangeRequest> {
             ops.iter()
                 .map(|op| match &op.request {
