@@ -189,7 +189,7 @@ fn client_options(settings: &BenchSettings) -> ClientOptions {
 
 /// Sets up TLS for all connections. Certificate files are read only if an endpoint uses https.
 fn tls_connector(settings: &BenchSettings) -> anyhow::Result<Tls> {
-    let options = ClientOptions { speaks: vec!["h2"], ..client_options(settings) };
+    let options = ClientOptions { alpn: vec!["h2"], ..client_options(settings) };
     let needed = settings.targets().iter().flatten().any(|endpoint| endpoint.starts_with("https://"));
     let connector = if needed { Some(Connector::new(options)?) } else { None };
     Ok(Arc::new(move |stream, host| {

@@ -217,7 +217,7 @@ pub async fn gateway(config: GatewayConfig) -> anyhow::Result<RoleExit> {
     tokio::spawn(async move { running.run(file).await });
     tokio::spawn(free_memory::release_regularly());
     let probes = Arc::new(GatewayProbes::new(&gateway, registry.clone()).expect("the upstream is a pool"));
-    let page_tls = upstream_tls.clone().map(|tls| ClientOptions { speaks: vec!["http/1.1"], ..tls });
+    let page_tls = upstream_tls.clone().map(|tls| ClientOptions { alpn: vec!["http/1.1"], ..tls });
     let read_version = move |endpoint: Address| identify::version(endpoint.to_string(), page_tls.clone());
     tokio::spawn(Arc::clone(&probes).follow_version(read_version));
     let limits = settings::gateway_limits(&config);

@@ -62,7 +62,7 @@ struct LiveDoctorInner {
 impl LiveDoctor {
     /// Creates a doctor for this process. Suggested commands use `url`. A gateway reaches its endpoints with `tls`.
     pub fn new(url: &str, http: HttpHandler, tls: Option<ClientOptions>, certificates: CertificateFiles) -> LiveDoctor {
-        let upstream_tls = tls.map(|tls| ClientOptions { speaks: vec!["http/1.1"], ..tls });
+        let upstream_tls = tls.map(|tls| ClientOptions { alpn: vec!["http/1.1"], ..tls });
         let target = Target::this_process(url.trim_end_matches('/').to_owned(), http, TIMEOUT);
         LiveDoctor(Arc::new(LiveDoctorInner {
             target,

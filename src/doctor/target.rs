@@ -181,20 +181,13 @@ async fn read(response: http::Response<impl hyper::body::Body<Error: Into<BoxErr
 
 #[cfg(test)]
 mod tests {
-    use forebay_edge::tls::{Protocol, ServerVerification};
+    use forebay_edge::tls::ServerVerification;
 
     use super::*;
 
     #[test]
     fn an_endpoint_is_a_url_or_a_host_and_a_port() {
-        let tls = ClientOptions {
-            verify: ServerVerification::InsecureSkip,
-            identity: None,
-            server_name: None,
-            discovery_domain: None,
-            protocol: Protocol::default(),
-            speaks: vec![],
-        };
+        let tls = ClientOptions::new(ServerVerification::InsecureSkip, None, "http/1.1");
         let parse = |text: &str| {
             let target = Target::parse(text, false, Some(&tls), Duration::from_secs(1)).ok()?;
             let Route::Network { address, .. } = target.route else { return None };

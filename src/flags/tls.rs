@@ -1,6 +1,6 @@
 //! Code that the TLS flags of all roles and client commands share.
 
-use forebay_edge::tls::{ClientOptions, KeyPair, Protocol, ServerVerification};
+use forebay_edge::tls::{ClientOptions, KeyPair, ServerVerification};
 
 use super::{Notice, Problem, go, server_config::TlsVersion};
 use crate::logging::Level;
@@ -69,12 +69,5 @@ pub fn client_options(cacert: &str, skip_verify: bool, identity: Option<KeyPair>
         "" => ServerVerification::System,
         path => ServerVerification::Authorities(path.into()),
     };
-    ClientOptions {
-        verify,
-        identity,
-        server_name: None,
-        discovery_domain: None,
-        protocol: Protocol::default(),
-        speaks: vec![alpn],
-    }
+    ClientOptions::new(verify, identity, alpn)
 }

@@ -13,7 +13,7 @@ use std::{
 use forebay_edge::{
     dial,
     dns::{self, Resolver},
-    tls::{ClientOptions, Connector, Protocol, ServerVerification},
+    tls::{ClientOptions, Connector, ServerVerification},
 };
 use parking_lot::Mutex;
 use tokio::{
@@ -134,12 +134,8 @@ async fn endpoints(config: &ForwardConfig) -> anyhow::Result<Vec<(u16, String)>>
     // Without a CA, only the clients can verify the members.
     let connector = config.authorities.clone().map(|authorities| {
         Connector::new(ClientOptions {
-            verify: ServerVerification::Authorities(authorities),
-            identity: None,
-            server_name: None,
             discovery_domain: Some(discovery.domain.clone()),
-            protocol: Protocol::default(),
-            speaks: vec!["h2"],
+            ..ClientOptions::new(ServerVerification::Authorities(authorities), None, "h2")
         })
     });
     let connector = connector.filter(|_| !config.insecure_discovery).transpose()?;

@@ -177,14 +177,14 @@ fn member_peers(config: &ServerConfig) -> anyhow::Result<PeerTls> {
     let identity =
         has_identity.then(|| member_identity(config, "peer", files, &config.listen_peer_urls)).transpose()?;
     // The peer protocol uses HTTP/1.1.
-    let speaks = vec!["http/1.1"];
+    let alpn = vec!["http/1.1"];
     let acceptor = match identity.clone().filter(|_| listens) {
         None => None,
         Some(identity) => {
             let mut options = server_options(files, identity, member_protocol(config));
             let names: ReverseLookup = |address| Box::pin(async move { Resolver::system().names(address).await });
             options.check_address = (!files.skip_client_san_verification).then_some(names);
-            options.speaks.clone_from(&speaks);
+            options.alpn.clone_from(&alpn);
             Some(Acceptor::new(options).context("cannot set up TLS for peers")?)
         }
     };
@@ -204,7 +204,7 @@ fn member_peers(config: &ServerConfig) -> anyhow::Result<PeerTls> {
         server_name,
         discovery_domain: None,
         protocol: member_protocol(config),
-        speaks,
+        alpn,
     };
     // Raft messages arrive on the connections that a member opens, so the allowed names apply to these too.
     let connector = Connector::restricted(options, allowed_certificates(files));
@@ -278,14 +278,7 @@ pub(super) fn upstream_options(config: &GatewayConfig) -> anyhow::Result<Option<
         (None, false) => ServerVerification::System,
     };
     let (server_name, discovery_domain) = (tls.server_name.clone(), tls.discovery_domain.clone());
-    Ok(Some(ClientOptions {
-        verify,
-        identity,
-        server_name,
-        discovery_domain,
-        protocol: Protocol::default(),
-        speaks: vec!["h2"],
-    }))
+    Ok(Some(ClientOptions { server_name, discovery_domain, ..ClientOptions::new(verify, identity, "h2") }))
 }
 
 /// Returns the connector to the endpoints.

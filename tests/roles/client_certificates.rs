@@ -4,7 +4,7 @@
 use std::{path::Path, time::Duration};
 
 use forebay_edge::tls::{
-    ClientOptions, Connector, KeyPair, Protocol, ServerVerification,
+    ClientOptions, Connector, KeyPair, ServerVerification,
     test_ca::{Authority, CertificateSpec},
 };
 use rcgen::ExtendedKeyUsagePurpose;
@@ -97,14 +97,7 @@ fn start(dir: &Path, ours: &Authority) -> Ports {
 
 /// Returns true if a port responds to a request. With TLS 1.3, a client learns only then that it was refused.
 async fn is_let_in(port: u16, authority: &Authority, identity: Option<KeyPair>) -> bool {
-    let options = ClientOptions {
-        verify: ServerVerification::Authorities(authority.ca()),
-        identity,
-        server_name: None,
-        discovery_domain: None,
-        protocol: Protocol::default(),
-        speaks: vec!["http/1.1"],
-    };
+    let options = ClientOptions::new(ServerVerification::Authorities(authority.ca()), identity, "http/1.1");
     let connector = Connector::new(options).unwrap();
     let asked = async {
         let stream = TcpStream::connect(("127.0.0.1", port)).await.unwrap();

@@ -1,7 +1,7 @@
 //! Tests that a client stays in the namespace that a gateway's policy gives it.
 
 use forebay_edge::tls::{
-    ClientOptions, Connector, Protocol, ServerVerification,
+    ClientOptions, Connector, ServerVerification,
     test_ca::{Authority, CertificateSpec},
 };
 use serde_json::Value;
@@ -100,14 +100,7 @@ async fn a_certificate_or_an_agent_confines_a_json_client() {
     for (name, agent, value) in [("team", "curl", inside), ("other", "team/1", inside), ("other", "curl", outside)] {
         let (verify, identity) =
             (ServerVerification::Authorities(authority.ca()), authority.sign(name, &CertificateSpec::good(name)));
-        let options = ClientOptions {
-            verify,
-            identity: Some(identity),
-            server_name: None,
-            discovery_domain: None,
-            protocol: Protocol::default(),
-            speaks: vec![],
-        };
+        let options = ClientOptions::new(verify, Some(identity), "http/1.1");
         let stream = TcpStream::connect(("127.0.0.1", gateway.port)).await.unwrap();
         let stream = Connector::new(options).unwrap().connect(stream, "127.0.0.1").await.unwrap();
         let read =

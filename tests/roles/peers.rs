@@ -7,7 +7,7 @@ use std::{
 };
 
 use forebay_edge::tls::{
-    ClientOptions, Connector, Protocol, ServerVerification,
+    ClientOptions, Connector, ServerVerification,
     test_ca::{Authority, CertificateSpec},
 };
 use rustix::process::Signal;
@@ -98,15 +98,8 @@ async fn without_a_ca_file_peers_need_a_certificate_that_the_system_trusts() {
         (ours.sign("other", &CertificateSpec::good("other")), theirs.sign("good", &CertificateSpec::good("good")));
     for (identity, is_let_in) in [(Some(good), true), (None, false), (Some(other_name), false), (Some(other_ca), false)]
     {
-        let (verify, protocol) = (ServerVerification::Authorities(ours.ca()), Protocol::default());
-        let options = ClientOptions {
-            verify,
-            identity,
-            server_name: None,
-            discovery_domain: None,
-            protocol,
-            speaks: vec!["http/1.1"],
-        };
+        let verify = ServerVerification::Authorities(ours.ca());
+        let options = ClientOptions::new(verify, identity, "http/1.1");
         let stream = TcpStream::connect(("127.0.0.1", port)).await.unwrap();
         let stream = Connector::new(options.clone()).unwrap().connect(stream, "127.0.0.1").await.unwrap();
         let answer = exchange(stream, &request("/members", "")).await;

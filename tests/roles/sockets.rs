@@ -7,7 +7,7 @@ use std::{
 };
 
 use forebay_edge::tls::{
-    ClientOptions, Connector, KeyPair, Protocol, ServerVerification,
+    ClientOptions, Connector, KeyPair, ServerVerification,
     test_ca::{Authority, CertificateSpec},
 };
 use tokio::{
@@ -54,14 +54,7 @@ async fn a_server_serves_clients_on_unix_sockets() {
     assert!(put.starts_with("HTTP/1.1 200 OK\r\n"), "{put}\n{}", server.log_text());
 
     let made = socket("data").join("fixtures").join("client").join("cert.pem");
-    let options = ClientOptions {
-        verify: ServerVerification::Authorities(made),
-        identity: None,
-        server_name: None,
-        discovery_domain: None,
-        protocol: Protocol::default(),
-        speaks: vec!["http/1.1"],
-    };
+    let options = ClientOptions::new(ServerVerification::Authorities(made), None, "http/1.1");
     let stream = UnixStream::connect(socket("tls")).await.unwrap();
     let stream = Connector::new(options).unwrap().connect(stream, "127.0.0.1").await.unwrap();
     let got = exchange(stream, &request("/v3/kv/range", r#"{"key":"Zm9v"}"#)).await;

@@ -3,7 +3,7 @@
 use std::{path::Path, process::Command};
 
 use forebay_edge::tls::{
-    ClientOptions, Connector, Protocol, ServerVerification,
+    ClientOptions, Connector, ServerVerification,
     test_ca::{Authority, CertificateSpec},
 };
 
@@ -20,14 +20,7 @@ pub fn trusting(certificate: &Path) -> Connector {
 }
 
 fn connector(verify: ServerVerification) -> Connector {
-    let options = ClientOptions {
-        verify,
-        identity: None,
-        server_name: None,
-        discovery_domain: None,
-        protocol: Protocol::default(),
-        speaks: vec!["http/1.1"],
-    };
+    let options = ClientOptions::new(verify, None, "http/1.1");
     Connector::new(options).unwrap()
 }
 

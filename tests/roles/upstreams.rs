@@ -20,7 +20,7 @@ async fn endpoint(identity: KeyPair, what: &'static str, told: mpsc::UnboundedSe
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
     let mut options = ServerOptions::new(identity);
-    options.speaks = vec!["h2"];
+    options.alpn = vec!["h2"];
     let acceptor = Acceptor::new(options).unwrap();
     tokio::spawn(async move {
         loop {

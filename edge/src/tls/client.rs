@@ -46,10 +46,16 @@ pub struct ClientOptions {
     /// TLS versions and cipher suites.
     pub protocol: Protocol,
     /// The ALPN names of the supported protocols.
-    pub speaks: Vec<&'static str>,
+    pub alpn: Vec<&'static str>,
 }
 
 impl ClientOptions {
+    /// Returns the options of a client that offers one protocol, and expects the host's name in the certificate.
+    pub fn new(verify: ServerVerification, identity: Option<KeyPair>, alpn: &'static str) -> ClientOptions {
+        let protocol = Protocol::default();
+        ClientOptions { verify, identity, server_name: None, discovery_domain: None, protocol, alpn: vec![alpn] }
+    }
+
     fn paths(&self) -> Vec<PathBuf> {
         let authorities = match &self.verify {
             ServerVerification::Authorities(path) => Some(path),
@@ -70,7 +76,7 @@ impl ClientOptions {
             None => builder.with_no_client_auth(),
             Some(pair) => builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(pair))),
         };
-        config.alpn_protocols = self.speaks.iter().map(|name| name.as_bytes().to_vec()).collect();
+        config.alpn_protocols = self.alpn.iter().map(|name| name.as_bytes().to_vec()).collect();
         Ok(LoadedClient { config: Arc::new(config), verifier, identity })
     }
 

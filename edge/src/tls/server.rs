@@ -50,7 +50,7 @@ pub struct ServerOptions {
     /// TLS versions and cipher suites.
     pub protocol: Protocol,
     /// The ALPN names of the supported protocols, in order of preference. A client without ALPN is accepted.
-    pub speaks: Vec<&'static str>,
+    pub alpn: Vec<&'static str>,
 }
 
 impl ServerOptions {
@@ -63,7 +63,7 @@ impl ServerOptions {
             allowed: AllowedCertificates::Any,
             check_address: None,
             protocol: Protocol::default(),
-            speaks: super::HTTP.to_vec(),
+            alpn: super::HTTP.to_vec(),
         }
     }
 
@@ -118,7 +118,7 @@ impl ServerOptions {
                 config
             }
         };
-        config.alpn_protocols = self.speaks.iter().map(|name| name.as_bytes().to_vec()).collect();
+        config.alpn_protocols = self.alpn.iter().map(|name| name.as_bytes().to_vec()).collect();
         Ok(Arc::new(config))
     }
 

@@ -40,14 +40,7 @@ fn split(der: &[u8]) -> (&[u8], &[u8]) {
 }
 
 fn client(verify: ServerVerification, identity: Option<KeyPair>) -> ClientOptions {
-    ClientOptions {
-        verify,
-        identity,
-        server_name: None,
-        discovery_domain: None,
-        protocol: Protocol::default(),
-        speaks: vec!["h2"],
-    }
+    ClientOptions::new(verify, identity, "h2")
 }
 
 /// Makes a connection from an address and sends a byte in each direction. Returns what the server knows about the

@@ -16,7 +16,7 @@ use forebay_edge::{
     Api, Body, Request, Response, Service, grpc,
     http::{HttpHandler, HttpOptions},
     listener::{self, Drain, ListenerLimits, Port, serve},
-    tls::{Acceptor, ClientOptions, Connector, Protocol, ServerOptions, ServerVerification, self_signed},
+    tls::{Acceptor, ClientOptions, Connector, ServerOptions, ServerVerification, self_signed},
 };
 use forebay_loadtest::abuse::frames::{END_HEADERS, END_STREAM, call as head, frame};
 use forebay_proto::etcdserverpb::PutResponse;
@@ -186,14 +186,7 @@ async fn idle_connections_stay_open_and_make_room_for_others() {
 async fn a_client_that_is_silent_after_the_handshake_is_disconnected() {
     let dir = tempfile::tempdir().unwrap();
     let pair = self_signed(dir.path(), &["localhost".to_owned()], 1).unwrap();
-    let options = ClientOptions {
-        verify: ServerVerification::Authorities(pair.certificate.clone()),
-        identity: None,
-        server_name: None,
-        discovery_domain: None,
-        protocol: Protocol::default(),
-        speaks: vec!["h2"],
-    };
+    let options = ClientOptions::new(ServerVerification::Authorities(pair.certificate.clone()), None, "h2");
     let connector = Connector::new(options).unwrap();
     let limits = ListenerLimits { header_timeout: Duration::from_secs(3), ..ListenerLimits::default() };
     let address = listen(limits, Some(Acceptor::new(ServerOptions::new(pair)).unwrap())).await;

@@ -3,7 +3,7 @@
 use std::fs;
 
 use forebay_edge::tls::{
-    Acceptor, ClientOptions, ClientVerification, Connector, KeyPair, Protocol, ServerOptions, ServerVerification,
+    Acceptor, ClientOptions, ClientVerification, Connector, KeyPair, ServerOptions, ServerVerification,
 };
 
 /// Any file content either gives a working TLS configuration, or an error that names the file.
@@ -30,14 +30,7 @@ pub fn tls_files(data: &[u8]) {
         assert!(error.to_string().contains(&folder), "{error} does not say which file");
     };
     Acceptor::new(server).map(drop).unwrap_or_else(names_the_file);
-    let client = ClientOptions {
-        verify: ServerVerification::Authorities(authorities),
-        identity: Some(identity.clone()),
-        server_name: None,
-        discovery_domain: None,
-        protocol: Protocol::default(),
-        speaks: vec!["h2"],
-    };
+    let client = ClientOptions::new(ServerVerification::Authorities(authorities), Some(identity.clone()), "h2");
     Connector::new(client).map(drop).unwrap_or_else(names_the_file);
     let _ = identity.common_name();
 }
