@@ -6,6 +6,7 @@ use anyhow::Context as _;
 use forebay_conformance::{
     content::{Content, Progress, content, identities, progress, write},
     faults,
+    http::Call,
     mixed::history,
     peers::Release,
     session,
@@ -29,6 +30,7 @@ tests! {
     Light etcd_3_5_and_the_server_take_turns = within(move_directory(Release::V3_5, true));
     Light etcd_3_7_and_the_server_take_turns = within(move_directory(Release::V3_7, true));
     Light the_server_goes_on_from_a_snapshot_of_etcd_3_4;
+    Light the_server_warns_of_v2_keys_in_the_log_and_in_a_snapshot;
     Light a_directory_that_four_releases_wrote_and_one_downgraded_moves_here_and_back;
     Light etcd_3_6_goes_on_after_the_server_has_downgraded;
     Light a_member_that_etcd_3_4_refused_to_add_gets_no_vote;
@@ -114,6 +116,26 @@ async fn the_server_goes_on_from_a_snapshot_of_etcd_3_4() -> anyhow::Result<()> 
         let before = read_state(&target).await?;
         target.restart_as(TargetKind::Server, &[]).await?;
         assert_state_kept(&target, before, "the log alone does not tell who votes").await
+    })
+    .await
+}
+
+async fn the_server_warns_of_v2_keys_in_the_log_and_in_a_snapshot() -> anyhow::Result<()> {
+    within(async {
+        let etcd = TargetKind::Etcd(Release::V3_4);
+        require(&[etcd, TargetKind::Server])?;
+        for (snapshots, has_v2_key) in [(100_000, true), (5, true), (5, false)] {
+            let mut target = Target::start(etcd, &["--enable-v2", &format!("--snapshot-count={snapshots}")]).await?;
+            if has_v2_key {
+                let response = Call::post("/v2/keys/network?value=1", "").method("PUT").send(target.member).await?;
+                assert!(response.body_text().contains(r#""action":"set""#), "{}", response.body_text());
+            }
+            write(&target, "by etcd").await?;
+            target.stop().await?;
+            target.restart_as(TargetKind::Server, &["--log-level=warn"]).await?;
+            assert_eq!(target.logs().contains("keys of etcd's v2 API"), has_v2_key, "{}", target.logs());
+        }
+        Ok(())
     })
     .await
 }

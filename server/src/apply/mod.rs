@@ -10,6 +10,7 @@ mod entry;
 mod machine;
 mod operation_counts;
 mod replica;
+mod v2_data;
 
 use forebay_keyspace::eval::{DeleteRangeResult, PutResult, TxnResult};
 use forebay_proto::{Error, etcdserverpb::AlarmMember};
@@ -20,6 +21,7 @@ pub(crate) use entry::{old_announcement, read_entry};
 pub use machine::{ReplicatedState, RestoredState};
 pub use operation_counts::OperationCounts;
 pub use replica::Replica;
+pub(crate) use v2_data::warn_of_v2_keys;
 
 use crate::lease::Grant;
 

@@ -19,7 +19,7 @@ use forebay_storage::{
 };
 use parking_lot::Mutex;
 
-use super::{ApplyResult, Outcome, ReplicatedState, describe, read_entry};
+use super::{ApplyResult, Outcome, ReplicatedState, describe, read_entry, warn_of_v2_keys};
 use crate::{
     backend::Backend,
     clock::Clock,
@@ -224,6 +224,7 @@ impl StateMachine for Replica {
             return Err(format!("invariant: an accepted snapshot has a db file (entry {index})").into());
         };
         let (backend, revision) = (&self.backend, state.keyspace.revision());
+        warn_of_v2_keys(Some(snapshot), &[]);
         let snapshot_membership = Membership::from_snapshot_data(snapshot.data.as_deref().unwrap_or_default());
         self.machine
             .restore(state, snapshot_membership.as_ref(), || backend.replace(replacement, index, term, revision))?;

@@ -118,6 +118,12 @@ impl Membership {
     }
 }
 
+/// Returns true if the data of a snapshot has keys that clients wrote with the v2 API.
+pub fn has_v2_keys(data: &[u8]) -> bool {
+    let Ok(Tree { root }) = serde_json::from_slice(data) else { return false };
+    root.child("1").and_then(|keys| keys.children.as_ref()).is_some_and(|keys| !keys.is_empty())
+}
+
 fn member_node(member: &MemberRecord) -> Node {
     let mut attributes = String::from("{");
     attributes_fields(&mut attributes, member);

@@ -20,7 +20,7 @@ use prost::Message as _;
 
 pub use self::{
     json::{member_from_json, member_json, members_from_json, string as append_json_string},
-    membership::{MemberRecord, Membership},
+    membership::{MemberRecord, Membership, has_v2_keys},
 };
 use crate::{
     data_dir::LockedDataDir,
