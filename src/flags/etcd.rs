@@ -14,6 +14,7 @@ use super::{
 use crate::{logging::Level, suggest};
 
 const PREFIX: &str = "ETCD_";
+const HOLD: &str = "hold-cluster-version";
 
 /// Reads the server's configuration. `args` are the arguments without the program's name.
 pub fn load(
@@ -51,7 +52,14 @@ pub fn load(
         environment(&flags, &typed, &mut settings, &mut given, env, &mut notices)?;
         SourcedSettings { settings, given, from_file: false, default_host }
     } else {
-        let (settings, given) = config_file(&flags, &settings.config_file, &mut notices)?;
+        let is_held_by_flag = settings.hold_cluster_version;
+        let (mut settings, mut given) = config_file(&flags, &settings.config_file, &mut notices)?;
+        // The hold applies beside a file too, because the upgrade that it prevents is hard to undo.
+        if !given.contains(HOLD) {
+            let hold: Vec<_> = env.iter().filter(|(name, _)| *name == variable(HOLD)).cloned().collect();
+            environment(&flags, &[], &mut settings, &mut given, &hold, &mut notices)?;
+            settings.hold_cluster_version |= is_held_by_flag;
+        }
         SourcedSettings { settings, given, from_file: true, default_host }
     };
     match server::validate(input) {

@@ -61,9 +61,11 @@ async fn repeat_old_version(member: &Member) {
 /// Proposes the right cluster version, unless it is already set.
 pub(crate) async fn update(member: &Member) {
     let current = member.cluster_version().as_deref().and_then(Version::parse);
-    let lowest = lowest_server(member).await;
-    let Some(version) = decide(current, lowest, member.downgrade_target()) else { return };
-    if member.config().hold_cluster_version && current.is_some_and(|current| is_set(current) && current < version) {
+    let reports = reports(member).await;
+    let Some(version) = decide(current, lowest_release(&reports), member.downgrade_target()) else { return };
+    // One member's hold is enough, so that a change of the leader cannot end it.
+    let is_held = reports.iter().any(|report| report.holds_version);
+    if is_held && current.is_some_and(|current| is_set(current) && current < version) {
         return;
     }
     set(member, version).await;
@@ -99,25 +101,32 @@ fn is_set(version: Version) -> bool {
     Some(version) != Version::parse(MIN_CLUSTER)
 }
 
-/// The lowest release of all members, or `None` if a member does not report its release.
-async fn lowest_server(member: &Member) -> Option<Version> {
-    versions(member).await.into_iter().map(|(_, version)| version).min().flatten()
+/// What a member says about its version.
+struct VersionReport {
+    /// `None` if the member did not respond.
+    release: Option<Version>,
+    holds_version: bool,
 }
 
-/// The release that each member reports. `None` sorts first, so the lowest release is known only if all members report
-/// one.
-async fn versions(member: &Member) -> Vec<(u64, Option<Version>)> {
+/// The lowest release of all members, or `None` if a member does not report its release, because `None` sorts first.
+fn lowest_release(reports: &[VersionReport]) -> Option<Version> {
+    reports.iter().map(|report| report.release).min().flatten()
+}
+
+/// Asks each member.
+async fn reports(member: &Member) -> Vec<VersionReport> {
     let cluster_state = member.0.cluster.current();
     let (own, others): (Vec<_>, Vec<_>) =
         cluster_state.members.iter().cloned().partition(|other| other.id == member.id());
-    let own = own.into_iter().map(|own| (own.id, Some(Version::server())));
+    let holds_version = member.config().hold_cluster_version;
+    let own = own.iter().map(|_| VersionReport { release: Some(Version::server()), holds_version });
     let limit = member.config().request_timeout();
     let fetched = get_versions(member.0.peers.client(), &others, limit).await.into_iter().map(|(id, versions)| {
-        let version = versions.as_ref().and_then(|versions| Version::parse(&versions.server));
-        if version.is_some_and(|version| version > Version::server()) {
+        let release = versions.as_ref().and_then(|versions| Version::parse(&versions.server));
+        if release.is_some_and(|release| release > Version::server()) {
             tracing::warn!(remote_member_id = id_text(id), "leader found higher-versioned member");
         }
-        (id, version)
+        VersionReport { release, holds_version: versions.is_some_and(|versions| versions.holds_version) }
     });
     own.chain(fetched).collect()
 }
@@ -149,13 +158,13 @@ pub(crate) async fn begins_before_3_5(member: &Member) -> bool {
 /// Returns true if every member reports soon that it runs a later minor version. The leader would then never carry out
 /// a downgrade from `version`.
 pub(super) async fn are_all_above(member: &Member, version: Version) -> bool {
-    let lowest = tokio::time::timeout(FIRST_LOOK, lowest_server(member)).await;
-    lowest.ok().flatten().is_some_and(|lowest| lowest.minor() > version)
+    let reports = tokio::time::timeout(FIRST_LOOK, reports(member)).await.unwrap_or_default();
+    lowest_release(&reports).is_some_and(|lowest| lowest.minor() > version)
 }
 
 /// Returns true if every member runs this minor version.
 pub(crate) async fn all_are(member: &Member, target: Version) -> bool {
-    versions(member).await.iter().all(|(_, version)| version.is_some_and(|version| version.minor() == target))
+    reports(member).await.iter().all(|report| report.release.is_some_and(|release| release.minor() == target))
 }
 
 #[cfg(test)]

@@ -320,6 +320,9 @@ pub(crate) struct Versions {
     /// The cluster version, or `not_decided`.
     #[serde(rename = "etcdcluster")]
     pub(crate) cluster: String,
+    /// True for a Forebay member with `--hold-cluster-version`.
+    #[serde(rename = "forebayHoldsVersion")]
+    pub(crate) holds_version: bool,
 }
 
 /// Asks a member for its versions. Tries `urls` in order.

@@ -172,10 +172,12 @@ pub(super) fn members(member: &Member) -> String {
 fn versions(member: &Member) -> String {
     let cluster = member.cluster_version();
     format!(
-        "{{\"etcdserver\":\"{}\",\"etcdcluster\":\"{}\",\"storage\":\"{}\"}}",
+        "{{\"etcdserver\":\"{}\",\"etcdcluster\":\"{}\",\"storage\":\"{}\"{}}}",
         version::SERVER,
         cluster.as_deref().unwrap_or("not_decided"),
         cluster.as_deref().unwrap_or("unknown"),
+        // etcd ignores fields that it does not know.
+        if member.config().hold_cluster_version { ",\"forebayHoldsVersion\":true" } else { "" },
     )
 }
 

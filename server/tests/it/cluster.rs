@@ -474,6 +474,28 @@ async fn a_downgrade_goes_one_version_down_and_is_cancelled() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_follower_holds_the_cluster_version_too() {
+    use downgrade_request::DowngradeAction::{Cancel, Enable};
+    let cluster = Cluster::start(3, |config| config.hold_cluster_version = config.name == "m0").await;
+    let all_at = async |version: &str| {
+        let is_at = |node: &Node| node.member.cluster_version().as_deref() == Some(version);
+        eventually(version, || async { cluster.nodes.iter().all(is_at) }).await;
+    };
+    all_at("3.7.0").await;
+    for (action, version) in [(Enable, "3.6"), (Cancel, "")] {
+        let wish = DowngradeRequest { action: action as i32, version: version.into() };
+        cluster.nodes[0].call::<DowngradeResponse>("/etcdserverpb.Maintenance/Downgrade", &wish).await.unwrap();
+        all_at("3.6.0").await;
+    }
+    // A new leader decides the version at once.
+    let leader = cluster.leader().await;
+    let wish = MoveLeaderRequest { target_id: cluster.nodes[if leader == 1 { 2 } else { 1 }].member.id() };
+    cluster.nodes[leader].call::<MoveLeaderResponse>("/etcdserverpb.Maintenance/MoveLeader", &wish).await.unwrap();
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    assert_eq!(cluster.nodes[0].member.cluster_version().as_deref(), Some("3.6.0"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_downgrade_two_versions_below_all_members_is_refused() {
     use downgrade_request::DowngradeAction::{Cancel, Enable};
     let node = Node::with(|config| config.hold_cluster_version = true).await;

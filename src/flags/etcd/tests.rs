@@ -239,6 +239,20 @@ fn a_config_file_overrides_flags_and_variables() {
 }
 
 #[test]
+fn the_cluster_version_is_held_beside_a_config_file_that_is_silent_about_it() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let path = dir.path().join("etcd.conf.yml");
+    let file = format!("--config-file={}", path.display());
+    let is_held = |text: &str, flags: &[&str], env: &[(&str, &str)]| {
+        std::fs::write(&path, text).expect("a writable file");
+        config(&[&[file.as_str()], flags].concat(), env).0.member.hold_cluster_version
+    };
+    let variable = [("ETCD_HOLD_CLUSTER_VERSION", "true")];
+    assert!(is_held("name: a", &[], &variable) && is_held("name: a", &["--hold-cluster-version"], &[]));
+    assert!(!is_held("name: a", &[], &[]) && !is_held("hold-cluster-version: false", &[], &variable));
+}
+
+#[test]
 fn a_config_file_is_read_as_etcd_reads_it() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let path = dir.path().join("etcd.conf.yml");
