@@ -6,7 +6,7 @@ use forebay_proto::{
     Error,
     etcdserverpb::{MemberListRequest, MemberListResponse},
 };
-use http::{HeaderName, uri::Scheme};
+use http::HeaderName;
 use tokio::time::timeout;
 use tonic::Status;
 
@@ -24,6 +24,8 @@ struct MemberAddresses {
     voters: Vec<Vec<Address>>,
     learners: Vec<Vec<Address>>,
     voter_ids: Vec<u64>,
+    /// The URLs of the voters that have no address that the gateway may use.
+    unusable: Vec<String>,
 }
 
 /// Follows the member list until the future is dropped. Returns early if the list must not be followed.
@@ -35,7 +37,7 @@ pub(crate) async fn run(sync: EndpointSync, pool: &Pool, client: &GatewayClient)
         // The decision needs to know which of the endpoints can be reached.
         let _ = timeout(sync.interval, requests.changed()).await;
     }
-    let mut has_warned = false;
+    let (mut has_warned, mut last_unusable) = (false, Vec::new());
     loop {
         let health = pool.health();
         let used: Vec<Address> = health.iter().map(|(address, _)| address.clone()).collect();
@@ -56,8 +58,16 @@ pub(crate) async fn run(sync: EndpointSync, pool: &Pool, client: &GatewayClient)
                 );
                 return;
             }
-            Ok(MemberAddresses { voters, voter_ids, .. }) => {
-                is_following = true;
+            Ok(MemberAddresses { voters, voter_ids, unusable, .. }) => {
+                (is_following, has_warned) = (true, false);
+                if !unusable.is_empty() && unusable != last_unusable {
+                    tracing::warn!(
+                        urls = unusable.join(","),
+                        "the gateway cannot follow these members, because it takes no Unix socket and no new scheme \
+                         from the member list; restart it with their URLs in --endpoints"
+                    );
+                }
+                last_unusable = unusable;
                 let mut wanted = if sync.is_explicit { voters.concat() } else { one_of_each(&used, &voters) };
                 let mut seen = HashSet::new();
                 wanted.retain(|address| seen.insert(address.to_string()));
@@ -68,7 +78,7 @@ pub(crate) async fn run(sync: EndpointSync, pool: &Pool, client: &GatewayClient)
             // An outage is reported elsewhere. A refusal stays until an operator acts.
             Err(status) if is_refusal(&status) && !std::mem::replace(&mut has_warned, true) => tracing::warn!(
                 reason = status.message(),
-                "cannot read the member list, so the gateway does not follow it; give it a user with --upstream-user"
+                "cannot read the member list, so the gateway does not follow it; it needs a valid --upstream-user"
             ),
             Err(status) => tracing::debug!(%status, "cannot read the member list; keeping the current endpoints"),
         }
@@ -77,7 +87,7 @@ pub(crate) async fn run(sync: EndpointSync, pool: &Pool, client: &GatewayClient)
 }
 
 fn is_refusal(status: &Status) -> bool {
-    [Error::UserEmpty, Error::PermissionDenied].iter().any(|error| error.matches(status))
+    [Error::UserEmpty, Error::PermissionDenied, Error::AuthFailed].iter().any(|error| error.matches(status))
 }
 
 /// Returns the members. A quorum confirms the list only if it would change the endpoints, because a linearizable read
@@ -112,15 +122,17 @@ async fn members(
         let members = listed.members.iter().filter(|member| member.is_learner == is_learner);
         members.map(|member| member.client_ur_ls.iter().filter_map(usable).collect()).collect()
     };
-    let voter_ids = listed.members.iter().filter(|member| !member.is_learner).map(|member| member.id).collect();
-    Ok(MemberAddresses { voters: addresses(false), learners: addresses(true), voter_ids })
+    let voters = listed.members.iter().filter(|member| !member.is_learner);
+    let voter_ids = voters.clone().map(|member| member.id).collect();
+    let unusable = voters.filter(|member| member.client_ur_ls.iter().all(|url| usable(url).is_none()));
+    let unusable = unusable.flat_map(|member| member.client_ur_ls.clone()).collect();
+    Ok(MemberAddresses { voters: addresses(false), learners: addresses(true), voter_ids, unusable })
 }
 
-/// Returns false for a new Unix socket, because its member may be on another machine. Also returns false for an address
-/// without TLS if all endpoints have it.
+/// Returns false for a new Unix socket, because its member may be on another machine. Also returns false for a scheme
+/// that no endpoint has: `http` would end TLS, and `https` needs TLS settings.
 fn may_use(address: &Address, used: &[Address]) -> bool {
-    let keeps_tls = address.scheme == Scheme::HTTPS || used.iter().any(|used| used.scheme == Scheme::HTTP);
-    used.contains(address) || address.socket.is_none() && keeps_tls
+    used.contains(address) || address.socket.is_none() && used.iter().any(|used| used.scheme == address.scheme)
 }
 
 /// Returns true if each endpoint is the advertised address of exactly one member. That is not so for a load balancer,
@@ -167,13 +179,14 @@ mod tests {
     }
 
     #[test]
-    fn the_member_list_brings_no_sockets_and_does_not_end_tls() {
+    fn the_member_list_brings_no_sockets_and_no_new_scheme() {
         let usable = |used: &str| {
             let listed = list("http://a:1,https://a:2,unixs:///known,unixs:///new");
             listed.into_iter().filter(|address| may_use(address, &list(used))).collect::<Vec<_>>()
         };
         assert_eq!(usable("unixs:///known"), list("https://a:2,unixs:///known"));
-        assert_eq!(usable("http://b:1"), list("http://a:1,https://a:2"));
+        assert_eq!(usable("http://b:1"), list("http://a:1"));
+        assert_eq!(usable("http://b:1,https://c:1"), list("http://a:1,https://a:2"));
     }
 
     #[test]

@@ -185,6 +185,19 @@ fn a_gateway_that_loses_its_permission_leaves_its_quota_to_the_cluster() {
     assert!(refusal.contains("an object of 10 bytes"), "the gateway checks what it still can: {refusal}");
 }
 
+#[tokio::test]
+async fn a_gateway_with_a_wrong_password_says_so() {
+    let scratch = tempfile::tempdir().unwrap();
+    let dir = scratch.path();
+    let member = Role::member(dir, &dir.join("data"), "http", &["--bcrypt-cost=4"]);
+    enable_auth(dir, &member);
+    std::fs::write(dir.join("password"), "outdated").unwrap();
+    let endpoints = format!("--endpoints=127.0.0.1:{}", member.port);
+    let args = [&endpoints, "--upstream-user=root", "--upstream-password-file=password"].map(str::to_owned);
+    let gateway = Role::spawn(dir, "gateway", "gateway", "http", &args);
+    gateway.wait_for_log("check --upstream-user and --upstream-password-file", 60).await;
+}
+
 #[test]
 fn up_limits_objects_by_the_present_number_of_keys_unless_auth_is_enabled() {
     let scratch = tempfile::tempdir().unwrap();

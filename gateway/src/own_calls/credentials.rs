@@ -162,6 +162,12 @@ impl GatewayUser {
             Err(status) if Error::AuthNotEnabled.matches(&status) => return Ok(()),
             Err(status) if status.code() == Code::Unimplemented => return Ok(()),
             Err(status) if Error::AuthFailed.matches(&status) => {
+                if self.wrong_password.as_ref().is_none_or(|(wrong, _)| *wrong != request.password) {
+                    tracing::warn!(
+                        user = request.name,
+                        "the upstream refuses the gateway's login; check --upstream-user and --upstream-password-file"
+                    );
+                }
                 self.wrong_password = Some((request.password, Instant::now() + WRONG_PASSWORD_PAUSE));
                 return Err(status);
             }
@@ -170,7 +176,7 @@ impl GatewayUser {
         let mut token = HeaderValue::try_from(token)
             .map_err(|_| Status::internal("the upstream's auth token is not a valid metadata value"))?;
         token.set_sensitive(true);
-        self.identity = CallerIdentity::with_token(token);
+        (self.identity, self.wrong_password) = (CallerIdentity::with_token(token), None);
         Ok(())
     }
 }
