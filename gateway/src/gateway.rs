@@ -96,8 +96,10 @@ impl Gateway {
 
     async fn run_tasks(&self, file: Option<PolicyFile>) {
         let (admission, gateway_client) = (&self.admission, &*self.gateway_client);
-        let (announce_quotas, share_limits) =
-            (admission.announce_quotas(gateway_client), admission.share_limits(gateway_client, self.id));
+        let (announce_quotas, share_limits) = (
+            admission.announce_quotas(gateway_client, &self.upstream, file.is_some()),
+            admission.share_limits(gateway_client, self.id),
+        );
         tokio::join!(
             admission.run(file),
             announce_quotas,

@@ -29,6 +29,7 @@ use std::time::Duration;
 
 use forebay_edge::{Api, Response, trace};
 use futures::FutureExt as _;
+use tokio::sync::watch;
 
 pub use self::{
     address::{Address, AddressError},
@@ -65,6 +66,15 @@ impl Upstream {
         match self {
             Upstream::Remote(Pool(pool)) => pool.endpoints.load().iter().any(|endpoint| endpoint.is_connected()),
             Upstream::Local(_) => true,
+        }
+    }
+
+    /// Returns a receiver that changes with each new connection, which may lead to another server than the last one.
+    /// For a member in this process, it is closed.
+    pub(crate) fn new_connections(&self) -> watch::Receiver<()> {
+        match self {
+            Upstream::Remote(Pool(pool)) => pool.endpoints.new_connections(),
+            Upstream::Local(_) => watch::channel(()).1,
         }
     }
 

@@ -12,6 +12,7 @@ use super::{
         ConnectionSet, connect_error::ConnectError, connection::Connection, host::UpstreamHosts,
         lifecycle::ConnectionPurpose,
     },
+    endpoint_list::EndpointContext,
     forward::{receive_window::WidenedWindows, unread_responses::UnreadResponses},
     health::{
         EndpointHealth, EndpointRank, cluster_check::ClusterCheck, hidden_members::HiddenMembers,
@@ -45,6 +46,8 @@ pub(super) struct Endpoint {
     pub(super) unread: Arc<UnreadResponses>,
     /// Wakes calls that wait for an endpoint or a stream.
     changed: watch::Sender<()>,
+    /// Announces each new regular connection.
+    connected: watch::Sender<()>,
 }
 
 impl fmt::Debug for Endpoint {
@@ -57,11 +60,10 @@ impl Endpoint {
     pub(super) fn new(
         index: usize,
         address: Address,
-        metrics: EndpointMetrics,
         cluster: Arc<ClusterCheck>,
-        unread: Arc<UnreadResponses>,
-        changed: watch::Sender<()>,
+        context: &EndpointContext,
     ) -> Endpoint {
+        let metrics = context.metrics.endpoint(&address.to_string());
         Endpoint {
             index,
             address,
@@ -77,8 +79,9 @@ impl Endpoint {
             logged_states: Mutex::default(),
             diagnosed_at: Mutex::default(),
             cluster,
-            unread,
-            changed,
+            unread: Arc::clone(&context.unread),
+            changed: context.changed.clone(),
+            connected: context.connected.clone(),
         }
     }
 
@@ -146,6 +149,7 @@ impl Endpoint {
         if purpose == ConnectionPurpose::Regular {
             self.connect_error.store(None);
             self.liveness.set_lost(false);
+            self.connected.send_replace(());
         }
         self.changed();
     }
@@ -206,7 +210,11 @@ impl Endpoint {
         self.health.store(Arc::new(health));
         let rank = self.rank();
         let state = rank.describe();
-        if self.logged_states.lock().should_log(state, Instant::now()) {
+        let should_log = match rank {
+            EndpointRank::Good => self.logged_states.lock().should_log_recovery(state),
+            _ => self.logged_states.lock().should_log(state, Instant::now()),
+        };
+        if should_log {
             match rank {
                 EndpointRank::Good => tracing::info!(endpoint = %self.address, state, "connected to the endpoint"),
                 EndpointRank::Leaderless | EndpointRank::Doubtful => {

@@ -35,6 +35,7 @@ pub(super) struct EndpointContext {
     pub(super) metrics: Metrics,
     pub(super) unread: Arc<UnreadResponses>,
     pub(super) changed: watch::Sender<()>,
+    pub(super) connected: watch::Sender<()>,
 }
 
 /// The endpoints, and the tasks that keep them connected.
@@ -91,6 +92,11 @@ impl EndpointList {
         self.list.load()
     }
 
+    /// Returns a receiver that changes with each new connection for calls.
+    pub(super) fn new_connections(&self) -> watch::Receiver<()> {
+        self.context.connected.subscribe()
+    }
+
     /// Replaces the endpoints by `wanted`. A member list may contain addresses that this gateway cannot reach. So the
     /// old endpoints stay until a wanted one is good, and that of one of the `voter_ids` until this voter's is.
     pub(super) fn replace(&self, wanted: &[Address], voter_ids: &[u64]) {
@@ -137,11 +143,9 @@ impl EndpointList {
     fn add(&self, keepers: &mut KeeperTasks, address: Address, standing: Standing) -> Option<Arc<Endpoint>> {
         let is_free = |index: &usize| keepers.all.iter().all(|keeper| keeper.endpoint.index != *index);
         let index = (0..Address::MAX).find(is_free)?;
-        let EndpointContext { config, connector, via, metrics, unread, changed } = &self.context;
+        let EndpointContext { config, connector, via, .. } = &self.context;
         self.cluster.admit(index, standing);
-        let metrics = metrics.endpoint(&address.to_string());
-        let (cluster, unread) = (Arc::clone(&self.cluster), Arc::clone(unread));
-        let endpoint = Arc::new(Endpoint::new(index, address, metrics, cluster, unread, changed.clone()));
+        let endpoint = Arc::new(Endpoint::new(index, address, Arc::clone(&self.cluster), &self.context));
         let keeping = keep_connected(Arc::clone(&endpoint), Arc::clone(connector), Arc::clone(config), via.clone());
         let (guarded, all, connector) = (Arc::clone(&endpoint), Arc::clone(&self.list), Arc::clone(connector));
         let task = keepers.tasks.spawn(async move {

@@ -80,9 +80,15 @@ impl Pool {
         let unread = Arc::new(UnreadResponses::default());
         tasks.spawn(Arc::clone(&unread).run());
         let hold = pool.hold;
-        let (metrics_of, changed_of) = (metrics.clone(), changed.clone());
-        let context =
-            EndpointContext { config: pool, connector, via, metrics: metrics_of, unread, changed: changed_of };
+        let context = EndpointContext {
+            config: pool,
+            connector,
+            via,
+            metrics: metrics.clone(),
+            unread,
+            changed: changed.clone(),
+            connected: watch::Sender::new(()),
+        };
         Pool(Arc::new(PoolState {
             endpoints: EndpointList::new(context, addresses),
             fallback_status: ArcSwapOption::empty(),

@@ -46,6 +46,7 @@ mod operator_api;
 mod predictions;
 mod quotas;
 mod refusals;
+mod upstream_quotas;
 mod watches;
 
 const DEFRAGMENT: &str = "/etcdserverpb.Maintenance/Defragment";

@@ -1,8 +1,8 @@
 //! Quotas that the upstream enforces itself. A cluster of our own members can do so and needs no guard keys.
 //!
-//! The gateway sends the quotas when the policy changes. Every few seconds it asks if the upstream still enforces them,
-//! because an etcd may have replaced a member, or another gateway may have sent other quotas. The gateway enforces the
-//! quotas that the upstream does not.
+//! The gateway sends the quotas when the policy changes. Every few seconds, and after each new connection, it asks if
+//! the upstream still enforces them, because an etcd may have replaced a member, or another gateway may have sent other
+//! quotas. The gateway enforces the quotas that the upstream does not.
 
 use std::{
     sync::{Arc, Once},
@@ -16,6 +16,7 @@ use forebay_policies::{
     file::{quotas_from_json, quotas_to_json},
 };
 use forebay_proto::{
+    Error,
     own_keys::QUOTA_RECORDS,
     quotas::{HOLD, HoldRequest, HoldResponse},
 };
@@ -26,6 +27,7 @@ use super::BudgetUsage;
 use crate::{
     admission::Admission,
     own_calls::{gateway_client::GatewayClient, identity::denial},
+    upstream::Upstream,
 };
 
 /// The time between two requests to the upstream.
@@ -97,7 +99,8 @@ impl UpstreamQuotas {
 
     /// After a denial, the confirmed quotas are kept: the cluster enforces them whether or not the gateway may ask.
     fn record_failure(&self, status: &Status) {
-        if denial(status.message()).is_none() {
+        // A JWT stays valid after its user is deleted.
+        if denial(status.message()).is_none() && !Error::UserNotFound.matches(status) {
             return self.clear(status.code() == Code::Unimplemented);
         }
         let quotas = self.report.load().quotas.clone();
@@ -154,10 +157,12 @@ fn usage_of(quotas: &[Quota], response: &HoldResponse) -> Vec<BudgetUsage> {
 }
 
 impl Admission {
-    /// Sends the quotas to the upstream for as long as the future is polled.
-    pub(crate) async fn announce_quotas(&self, gateway_client: &GatewayClient) {
+    /// Sends the quotas to the upstream for as long as the future is polled. Only a gateway with a policy file looks
+    /// for leftover ones.
+    pub(crate) async fn announce_quotas(&self, gateway_client: &GatewayClient, upstream: &Upstream, has_file: bool) {
+        let mut new_connections = upstream.new_connections();
         let mut last_sent: Option<String> = None;
-        let (mut may_have_leftover, leftover_warning, mut has_warned) = (true, Once::new(), false);
+        let (mut may_have_leftover, leftover_warning, mut has_warned) = (has_file, Once::new(), false);
         loop {
             let active_policy = self.0.active_policy.load_full();
             let quotas = active_policy.policy.enforced_quotas();
@@ -201,12 +206,13 @@ impl Admission {
                     }
                     Err(_) => {}
                 }
-            } else if may_have_leftover && self.0.policy_text.lock().is_some() {
+            } else if may_have_leftover {
                 may_have_leftover =
                     self.poll_leftover_quotas(gateway_client, &active_policy.policy, &leftover_warning).await;
             }
             tokio::select! {
                 () = self.0.policy_changed.notified() => {}
+                Ok(()) = new_connections.changed() => {}
                 () = time::sleep(POLL_INTERVAL) => {}
             }
         }
@@ -256,4 +262,23 @@ pub(crate) fn stored_key(policy: &Policy) -> String {
 
 async fn send_quotas(gateway_client: &GatewayClient, policy: &Policy, quotas: Bytes) -> Result<HoldResponse, Status> {
     gateway_client.unary(HOLD, &HoldRequest { policy: policy.stored_name().to_owned(), quotas }, REQUEST_TIMEOUT).await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn confirmed_quotas_outlast_a_denial_and_a_deleted_user_but_not_an_etcd() {
+        let json = r#"{"quotas":[{"name":"small","prefix":"/q/","hard":{"objects":3}}]}"#;
+        let quotas = quotas_from_json(json.as_bytes()).unwrap();
+        let upstream = UpstreamQuotas::default();
+        upstream.report.store(Arc::new(QuotaReport { quotas: quotas.clone(), ..QuotaReport::default() }));
+        for denial in [Error::PermissionDenied, Error::UserNotFound] {
+            upstream.record_failure(&denial.into());
+            assert!(upstream.held_last(&quotas[0]) && upstream.is_denied(), "{denial}");
+        }
+        upstream.record_failure(&Status::unimplemented("unknown service"));
+        assert!(!upstream.held_last(&quotas[0]));
+    }
 }

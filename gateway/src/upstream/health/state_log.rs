@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// A state that returns within this time is not logged again.
+/// A fault that returns within this time is not logged again.
 const LOG_REPEAT_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The states of an endpoint that were logged. Only changes are logged.
@@ -25,6 +25,11 @@ impl LoggedStates {
         self.recent.push((state.to_owned(), now));
         true
     }
+
+    /// Returns whether to log the good state. It follows each logged fault, so the last line is never an old fault.
+    pub(crate) fn should_log_recovery(&mut self, state: &str) -> bool {
+        std::mem::replace(&mut self.last, state.to_owned()) != state
+    }
 }
 
 #[cfg(test)]
@@ -40,5 +45,13 @@ mod tests {
         tokio::time::advance(LOG_REPEAT_INTERVAL).await;
         assert!(!should_log("connected"), "that was logged last");
         assert!(should_log("refused") && !should_log("refused"));
+    }
+
+    #[test]
+    fn each_logged_fault_is_followed_by_one_recovery() {
+        let (mut logged, now) = (LoggedStates::default(), Instant::now());
+        assert!(logged.should_log_recovery("good") && !logged.should_log_recovery("good"));
+        assert!(logged.should_log("refused", now) && logged.should_log_recovery("good"));
+        assert!(!logged.should_log("refused", now) && !logged.should_log_recovery("good"), "it flaps");
     }
 }
