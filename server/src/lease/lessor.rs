@@ -11,6 +11,9 @@ use forebay_storage::failpoint::{Point, reach};
 
 use super::{LeaseRules, MAX_TTL_SECONDS, spread};
 
+/// The memory for a lease, in bytes: its state, and its entries in the table and in the order of expiry.
+const LEASE_MEMORY: u64 = size_of::<Lease>() as u64 + 120;
+
 /// A granted lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Grant {
@@ -70,14 +73,15 @@ struct Lease {
 /// Invariant: `order` and `checkpoints` hold `(time, id)` of exactly the leases whose `expiry` or `checkpoint` is set.
 #[derive(Debug)]
 pub struct Lessor {
-    leases: HashMap<i64, Lease>,
+    /// The leases are boxed, because the table takes three times its size while it grows.
+    leases: HashMap<i64, Box<Lease>>,
     order: BTreeSet<(Instant, i64)>,
     checkpoints: BTreeSet<(Instant, i64)>,
     rules: LeaseRules,
     /// The term in which this member leads, if it does.
     primary: Option<u64>,
     /// The sum of [`key_memory`] over all attached keys.
-    memory: u64,
+    key_memory: u64,
 }
 
 impl Lessor {
@@ -89,7 +93,7 @@ impl Lessor {
             checkpoints: BTreeSet::new(),
             rules,
             primary: None,
-            memory: 0,
+            key_memory: 0,
         }
     }
 
@@ -101,7 +105,7 @@ impl Lessor {
     /// Returns true if the caller must propose the revoke of this lease, because it has expired. Other callers get false
     /// until `retry_at`: a second revoke could remove a new lease with the same ID.
     pub fn claim_revoke(&mut self, id: i64, now: Instant, retry_at: Instant) -> bool {
-        let is_due = |lease: &&mut Lease| {
+        let is_due = |lease: &&mut Box<Lease>| {
             lease.expiry.is_some_and(|expiry| expiry <= now) && lease.revoke_retry.is_none_or(|retry| retry <= now)
         };
         self.leases.get_mut(&id).filter(is_due).map(|lease| lease.revoke_retry = Some(retry_at)).is_some()
@@ -112,9 +116,9 @@ impl Lessor {
         self.leases.len()
     }
 
-    /// The approximate memory for the table's own copies of the attached keys, in bytes.
-    pub fn key_memory(&self) -> u64 {
-        self.memory
+    /// The approximate memory for the leases and for the table's own copies of their keys, in bytes.
+    pub fn memory(&self) -> u64 {
+        self.leases.len() as u64 * LEASE_MEMORY + self.key_memory
     }
 
     /// Grants a lease of `ttl` seconds.
@@ -140,7 +144,7 @@ impl Lessor {
 
     fn insert(&mut self, id: i64, lease: Lease, now: Instant) {
         let left = lease.left();
-        self.leases.insert(id, lease);
+        self.leases.insert(id, Box::new(lease));
         if self.primary.is_some() {
             self.extend(id, now, left);
         }
@@ -155,7 +159,7 @@ impl Lessor {
         if let Some(checkpoint) = lease.checkpoint {
             self.checkpoints.remove(&(checkpoint, id));
         }
-        self.memory -= lease.keys.iter().map(|key| key_memory(key)).sum::<u64>();
+        self.key_memory -= lease.keys.iter().map(|key| key_memory(key)).sum::<u64>();
         Ok(lease.keys.into_iter().collect())
     }
 
@@ -174,7 +178,7 @@ impl Lessor {
             return;
         }
         if self.leases.get_mut(&old).is_some_and(|lease| lease.keys.remove(key)) {
-            self.memory -= key_memory(key);
+            self.key_memory -= key_memory(key);
         }
         self.attach(new, key);
     }
@@ -182,7 +186,7 @@ impl Lessor {
     /// Attaches a key to a lease. Also used for keys read from the db file at start.
     pub fn attach(&mut self, id: i64, key: &[u8]) {
         if self.leases.get_mut(&id).is_some_and(|lease| lease.keys.insert(key.into())) {
-            self.memory += key_memory(key);
+            self.key_memory += key_memory(key);
         }
     }
 
@@ -434,19 +438,19 @@ mod tests {
     }
 
     #[test]
-    fn the_memory_of_attached_keys_is_counted_until_they_leave() {
+    fn the_memory_of_leases_and_their_keys_is_counted_until_they_leave() {
         let ((mut lessor, now), mut keyspace) = (primary(), forebay_keyspace::Keyspace::new());
         lessor.grant(1, 10, now).unwrap();
         let mut put = |lessor: &mut Lessor, key: &[u8], lease| {
             let mut txn = keyspace.write();
             txn.put(key, b"", lease);
             lessor.observe(&txn.changes()[0]);
-            lessor.key_memory() / key_memory(key)
+            (lessor.memory() - LEASE_MEMORY) / key_memory(key)
         };
         let puts = [(b"a", 1), (b"a", 1), (b"b", 1), (b"a", 0)];
         assert_eq!(puts.map(|(key, lease)| put(&mut lessor, key, lease)), [1, 1, 2, 1]);
         lessor.revoke(1).unwrap();
-        assert_eq!(lessor.key_memory(), 0);
+        assert_eq!(lessor.memory(), 0);
     }
 
     #[test]

@@ -10,7 +10,7 @@
 //! | 96 % | new calls are refused with "too many requests", and new watchers wait |
 //! | 98 % | new streams that keep leases alive are refused too |
 //!
-//! Keys always stay in memory. When they alone take too much of it, new data is refused like NOSPACE.
+//! Keys and leases always stay in memory. When they alone take too much of it, new data is refused like NOSPACE.
 
 mod allocator;
 mod reclaimer;
@@ -38,7 +38,7 @@ use parking_lot::Mutex;
 use tonic::Status;
 
 pub use self::allocator::AllocatorControl;
-use self::reclaimer::{KEYS_HIGH_PERCENT, Reclaimer};
+use self::reclaimer::{KEYS_FULL_PERCENT, KEYS_HIGH_PERCENT, Reclaimer};
 use crate::{
     backend::{Backend, load::LoadedValues},
     lease::Lessor,
@@ -101,7 +101,7 @@ pub(crate) struct MemoryLimit {
     /// The memory that an eviction can free, measured at the same times.
     values: AtomicU64,
     /// The part of `keys` that the lease table takes.
-    leased_keys: AtomicU64,
+    leases: AtomicU64,
 }
 
 impl MemoryLimit {
@@ -215,7 +215,7 @@ impl MemoryLimit {
             LoadedValues::Small { limit } => {
                 let staying = resident().unwrap_or(0).saturating_sub(self.values.load(Ordering::Relaxed));
                 // The snapshot's lease table is built after the check, and is probably as large as the current one.
-                let taken = staying + self.leased_keys.load(Ordering::Relaxed);
+                let taken = staying + self.leases.load(Ordering::Relaxed);
                 LoadedValues::Small { limit: limit.min(self.part(SNAPSHOT_PERCENT).saturating_sub(taken)) }
             }
         }
@@ -272,13 +272,20 @@ impl MemoryLimit {
             MemoryPressure::High => tracing::warn!(
                 keys,
                 limit,
-                "keys use most of the memory; delete and compact keys, or raise --memory-limit, before new data is refused"
+                "keys use most of the memory; delete and compact keys, revoke unused leases, or raise --memory-limit, \
+                 before new data is refused"
+            ),
+            MemoryPressure::Full if keys < self.part(KEYS_FULL_PERCENT) => tracing::error!(
+                keys,
+                limit,
+                "the process stays near its memory limit, and keys alone do not explain it; new data is refused until \
+                 watchers, connections or keys are fewer, or --memory-limit is raised"
             ),
             MemoryPressure::Full => tracing::error!(
                 keys,
                 limit,
-                "keys use all of the memory; new data is refused until keys are deleted and compacted, or --memory-limit \
-                 is raised"
+                "keys use all of the memory; new data is refused until keys are deleted and compacted, leases are \
+                 revoked, or --memory-limit is raised"
             ),
         }
     }

@@ -172,6 +172,13 @@ pub(super) fn memory(facts: &Facts) -> Option<Finding> {
         let revision = statuses(facts).map(|(_, status)| status.revision).max().unwrap_or(0);
         facts.access.ctl(url, &format!("compact {revision}"))
     };
+    let [keys, leases, watchers] =
+        ["etcd_debugging_mvcc_keys_total", "forebay_server_leases", "etcd_debugging_mvcc_watcher_total"]
+            .map(|name| endpoint.page.as_ref().and_then(|page| page.sum(name)).unwrap_or(0.0));
+    let content = format!(
+        "It has {keys:.0} keys, {leases:.0} leases and {watchers:.0} watchers; a compaction frees only deleted keys and \
+         old versions"
+    );
     Some(if failures > 0.0 {
         let evidence = format!(
             "{url} could not read {failures:.0} values from its db file; its log names the page. Stop the member, \
@@ -179,9 +186,9 @@ pub(super) fn memory(facts: &Facts) -> Option<Finding> {
         );
         fail("memory", evidence, ctl(facts, "endpoint hashkv --cluster"))
     } else if pressure >= 2.0 {
-        fail("memory", format!("keys use all of the {limit} that {url} may use: new data is refused"), shrink())
+        fail("memory", format!("{url} has used up its {limit}, so new data is refused. {content}"), shrink())
     } else if pressure >= 1.0 {
-        warn("memory", format!("keys use most of the {limit} that {url} may use"), shrink())
+        warn("memory", format!("keys and leases use most of the {limit} that {url} may use. {content}"), shrink())
     } else {
         pass("memory", format!("keys fit into the {limit} that {url} may use"))
     })

@@ -19,7 +19,7 @@ use crate::{backend::Backend, lease::Lessor};
 const TARGET_PERCENT: u64 = 70;
 /// The parts of the limit that keys may take before the member warns, and before it refuses new data.
 pub(super) const KEYS_HIGH_PERCENT: u64 = 55;
-const KEYS_FULL_PERCENT: u64 = 70;
+pub(super) const KEYS_FULL_PERCENT: u64 = 70;
 /// Values are packed without rounding if the keyspace takes at most this many bytes, and this part of the limit. In a
 /// larger one, the fixed memory of the process hardly counts. Nearer to the limit, evictions would leave gaps between
 /// packed values, which new values cannot fill.
@@ -29,8 +29,8 @@ const PACK_PERCENT: u64 = 25;
 const INTERVAL: Duration = Duration::from_secs(1);
 /// The shortest pause after an eviction that found little, so that more values reach the db file.
 const PAUSE_MIN: Duration = Duration::from_millis(20);
-/// Memory also counts as full if the process stays at this part of the limit for this long, because leases and watchers
-/// take memory too.
+/// Memory also counts as full if the process stays at this part of the limit for this long, because watchers and
+/// connections take memory too.
 const FULL_PERCENT: u64 = 93;
 const SHORTAGE_MAX: Duration = Duration::from_secs(10);
 /// Free memory is returned for this long after a compaction, because shrinking the db file needs buffers again.
@@ -107,12 +107,12 @@ impl Reclaimer {
             self.evictor.measure();
             self.used_then = used;
         }
-        let leased_keys = self.lessor.upgrade().map_or(0, |lessor| lessor.lock().key_memory());
-        let keys = self.evictor.memory().keys + leased_keys;
+        let leases = self.lessor.upgrade().map_or(0, |lessor| lessor.lock().memory());
+        let keys = self.evictor.memory().keys + leases;
         // In a smaller process, the last measurement may be old.
         let values = if used >= self.limit.part(KEYS_HIGH_PERCENT) { self.evictor.memory().values } else { 0 };
         self.limit.values.store(values, Ordering::Relaxed);
-        self.limit.leased_keys.store(leased_keys, Ordering::Relaxed);
+        self.limit.leases.store(leases, Ordering::Relaxed);
         let is_stuck = self.short_since.is_some_and(|since| since.elapsed() >= SHORTAGE_MAX);
         let pressure = match keys {
             _ if is_stuck || keys >= self.limit.part(KEYS_FULL_PERCENT) => MemoryPressure::Full,
