@@ -35,7 +35,7 @@ use tokio::sync::{Semaphore, watch};
 
 use self::error::StartError;
 use crate::{
-    apply::{Replica, ReplicatedState, RestoredState},
+    apply::{Replica, ReplicatedState, RestoredState, warn_of_v2_keys},
     auth::{AuditLog, Auth, Passwords, Tokens},
     backend::{self, Backend, BackendOp, files, state::StoredState},
     clock::Clock,
@@ -60,6 +60,7 @@ use crate::{
     raft::{self, RaftMetrics},
     rpc::keep_alive::{FORWARDED_RENEWALS_MAX, LONG_QUEUES_MAX},
     stop::{record_end, watch_raft},
+    version,
 };
 
 /// The time that requests of other members get to finish when the member stops. Streams never end by themselves.
@@ -133,12 +134,13 @@ pub async fn start_on(
         } else {
             bootstrap::check_learners(&state.membership.members, task_config.max_learners)?;
         }
-        let version_changed_at = match log.entries() {
-            Ok(Some((base, entries))) if history::has_other_version(base.as_ref(), entries, &state) => {
-                state.applied.index
-            }
-            _ => 0,
-        };
+        let (base, entries) = log.entries().ok().flatten().unwrap_or_default();
+        // Only releases before 3.6 write v2 keys, and they set no storage version.
+        if state.membership.cluster_version.as_deref().and_then(version::storage).is_none() {
+            warn_of_v2_keys(base.as_ref(), entries);
+        }
+        let has_other_version = history::has_other_version(base.as_ref(), entries, &state);
+        let version_changed_at = if has_other_version { state.applied.index } else { 0 };
         Ok((log, db, state, repairs, version_changed_at))
     })
     .await?;
@@ -289,6 +291,7 @@ pub async fn start_on(
     }));
     spawn(upkeep::expire_waiters(member.clone()));
     spawn(upkeep::watch_leader(member.clone()));
+    spawn(upkeep::log_slow_clients(member.clone()));
     spawn(stall::watch_raft_thread(member.clone()));
     if member.config().advance_first_election {
         spawn(upkeep::advance_first_election(member.clone()));

@@ -7,6 +7,7 @@
 //! A [`WatchSource`] holds the differences between member and gateway.
 
 mod feeds;
+mod slow_clients;
 #[cfg(test)]
 mod tests;
 
@@ -33,11 +34,12 @@ use tokio::time::{Instant, Interval, MissedTickBehavior, Sleep, error::Elapsed};
 use tonic::Status;
 
 use self::feeds::Feeds;
+pub use self::slow_clients::SlowClientLog;
 use crate::disk_threads::{self, DiskWork};
 use forebay_edge::{
     Body, BoxError, Request, Response, grpc,
     grpc::Messages,
-    listener::{MemoryPermit, RequestMemory, SHORT},
+    listener::{MemoryPermit, Peer, RequestMemory, SHORT},
 };
 
 /// The size of a data frame, without its last message. A large value saves system calls when many watchers get the same
@@ -140,10 +142,14 @@ impl WatchService {
         let period = self.progress_interval + Duration::from_millis(jitter);
         let mut progress = tokio::time::interval_at(Instant::now() + period, period);
         progress.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let stream = self.hub.open(Arc::new(move || woken.wake()));
+        if let Some(peer) = parts.extensions.get::<Peer>() {
+            stream.set_client(peer.address);
+        }
         grpc::respond(Body::new(WatchBody {
             requests: Some(Messages::new(&parts.headers, body, self.max_message)),
             pending_request: None,
-            stream: Some(self.hub.open(Arc::new(move || woken.wake()))),
+            stream: Some(stream),
             feeds: Feeds::default(),
             source,
             waker,

@@ -52,6 +52,7 @@ pub(crate) struct MirrorMetrics {
     lag_seconds: Gauge,
     watch_streams: IntGauge,
     watchers: IntGauge,
+    slow_watchers: IntGauge,
     upstream_watches: IntGauge,
     catch_ups: IntCounter,
     reconnects: IntCounterVec,
@@ -173,6 +174,7 @@ impl MirrorMetrics {
             lag_seconds,
             watch_streams: gauge("forebay_mirror_watch_streams", "Client watch streams that the mirror serves.")?,
             watchers: gauge("forebay_mirror_watchers", "Client watchers that the mirror serves.")?,
+            slow_watchers: gauge("forebay_mirror_slow_watchers", "Client watchers that lag behind the mirror.")?,
             upstream_watches: gauge(
                 "forebay_mirror_upstream_watches",
                 "Watches open at the upstream, including catch-ups. \
@@ -255,6 +257,7 @@ impl MirrorMetrics {
     pub(super) fn set_watch_counts(&self, hub: &HubStats) {
         self.watch_streams.set(i64::try_from(hub.streams).unwrap_or(i64::MAX));
         self.watchers.set(i64::try_from(hub.watchers).unwrap_or(i64::MAX));
+        self.slow_watchers.set(i64::try_from(hub.unsynced).unwrap_or(i64::MAX));
     }
 
     pub(super) fn audited(&self, outcome: &'static str) {

@@ -12,6 +12,8 @@
 //! watcher read through 42: next = 43, so it goes on reading
 //! ```
 
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 
@@ -262,6 +264,13 @@ impl Hub {
     /// The revision up to which all changes are delivered.
     pub fn published(&self) -> i64 {
         self.shared.state.lock().published
+    }
+
+    /// The clients that have unsynced watchers.
+    pub fn slow_clients(&self) -> BTreeSet<SocketAddr> {
+        let state = self.shared.state.lock();
+        let unsynced = state.entries.iter().filter(|(_, entry)| entry.live_from == UNSYNCED).take(state.unsynced);
+        unsynced.filter_map(|(_, entry)| entry.mailbox.client.get().copied()).collect()
     }
 
     /// The current values for metrics.

@@ -1,7 +1,8 @@
 //! The bounded queue between the hub and one stream.
 
 use std::collections::VecDeque;
-use std::sync::Arc;
+use std::net::SocketAddr;
+use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
 
@@ -81,6 +82,8 @@ pub(super) struct LaggingWatcher {
 pub(super) struct Mailbox {
     waker: Waker,
     queue: Mutex<Queue>,
+    /// The address of the stream's client, if it is known.
+    pub(super) client: OnceLock<SocketAddr>,
 }
 
 #[derive(Default)]
@@ -110,7 +113,7 @@ pub(super) enum PostOutcome {
 
 impl Mailbox {
     pub(super) fn new(waker: Waker) -> Mailbox {
-        Mailbox { waker, queue: Mutex::default() }
+        Mailbox { waker, queue: Mutex::default(), client: OnceLock::new() }
     }
 
     /// Wakes the owner of the stream. Do not hold a lock during this call, because the owner may take locks.

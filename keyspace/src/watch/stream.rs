@@ -10,6 +10,7 @@ mod long_message;
 mod watcher;
 
 use std::collections::{HashMap, VecDeque};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -116,6 +117,11 @@ impl Hub {
 }
 
 impl WatchStream {
+    /// Records the client's address for [`Hub::slow_clients`].
+    pub fn set_client(&self, address: SocketAddr) {
+        self.mailbox.client.get_or_init(|| address);
+    }
+
     fn new(shared: Arc<SharedHub>, waker: Waker, epoch: u64) -> WatchStream {
         let outbox = Outbox::new(shared.fragment_bytes);
         WatchStream {

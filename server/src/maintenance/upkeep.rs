@@ -1,9 +1,10 @@
 //! Background tasks of a running member. They shorten the wait before its first election, revoke expired leases, end
-//! requests whose time is over, and end streams that require a leader when there is none.
+//! requests whose time is over, end streams that require a leader when there is none, and log slow watchers.
 
 use std::time::{Duration, Instant};
 
 use forebay_proto::etcdserverpb::{InternalRaftRequest, LeaseCheckpoint, LeaseCheckpointRequest};
+use forebay_services::watch::SlowClientLog;
 use futures::{StreamExt as _, future::OptionFuture};
 use tokio::time::{MissedTickBehavior, interval, timeout};
 use tonic::Status;
@@ -48,6 +49,14 @@ pub(crate) async fn advance_first_election(member: Member) {
             }
         }
         () = member.draining() => {}
+    }
+}
+
+/// Logs the clients whose watchers stay behind.
+pub(crate) async fn log_slow_clients(member: Member) {
+    let mut log = SlowClientLog::default();
+    while timeout(Duration::from_secs(1), member.draining()).await.is_err() {
+        log.check(&member.watches().hub);
     }
 }
 

@@ -15,6 +15,7 @@ use forebay_proto::{
     methods::RANGE,
     mvccpb::Event,
 };
+use forebay_services::watch::SlowClientLog;
 use futures::future::BoxFuture;
 use tokio::{
     sync::watch,
@@ -137,6 +138,7 @@ pub(super) async fn follow(
         denied: false,
         wants_fragments: false,
         cursor: None,
+        slow_clients: SlowClientLog::default(),
     };
     tail.serve_if_due();
     let (mut pause, mut refusals) = (REOPEN_PAUSE, 0);
@@ -192,6 +194,7 @@ struct WatchTail<'a> {
     wants_fragments: bool,
     /// Where the next page of the audit begins.
     cursor: AuditCursor,
+    slow_clients: SlowClientLog,
 }
 
 impl WatchTail<'_> {
@@ -495,6 +498,7 @@ impl WatchTail<'_> {
 
     async fn on_heartbeat(&mut self, result: Result<i64, Status>) -> Result<(), StreamEnd> {
         self.state.metrics.set_watch_counts(&self.serving.hub.stats());
+        self.slow_clients.check(&self.serving.hub);
         let status = match result {
             Ok(revision) => {
                 self.denied = false;

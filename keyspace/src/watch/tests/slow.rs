@@ -12,6 +12,9 @@ fn revisions(responses: &[WatchResponse]) -> Vec<i64> {
 fn b08_a_stream_with_a_full_queue_reads_the_history_and_loses_nothing() {
     let world = World::new();
     let (mut slow, mut quick) = (world.open(), world.open());
+    let addresses = [1, 2].map(|port| std::net::SocketAddr::from(([10, 0, 0, 1], port)));
+    slow.stream.set_client(addresses[0]);
+    quick.stream.set_client(addresses[1]);
     slow.watch(on_key("a"));
     quick.watch(on_key("a"));
     let mut seen = Vec::new();
@@ -22,6 +25,7 @@ fn b08_a_stream_with_a_full_queue_reads_the_history_and_loses_nothing() {
     }
     let stats = world.hub.stats();
     assert_eq!((stats.unsynced, stats.pending), (1, PENDING_ITEMS_MAX as u64));
+    assert_eq!(world.hub.slow_clients(), [addresses[0]].into());
     slow.stream.request_progress();
     let responses = slow.read();
     assert_eq!(revisions(&responses), (2..=last).collect::<Vec<_>>());
