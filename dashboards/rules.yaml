@@ -166,13 +166,29 @@ groups:
   - name: forebay-members
     rules:
       - alert: ForebaySlowWatchers
-        expr: etcd_debugging_mvcc_slow_watcher_total > 0
+        expr: etcd_debugging_mvcc_slow_watcher_total > 0 or forebay_mirror_slow_watchers > 0
         for: 15m
         labels: {severity: warning}
         annotations:
           summary: Watchers do not keep up.
           description: '{{ $labels.instance }} has {{ $value }} watchers that have been behind for a quarter of an hour.'
           runbook_url: https://github.com/forebay/forebay/blob/main/dashboards/RUNBOOKS.md#forebayslowwatchers
+      - alert: ForebayMemberMemoryLow
+        expr: forebay_server_memory_pressure == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Keys and leases use most of a member's memory.
+          description: '{{ $labels.instance }} will refuse new data if they keep growing.'
+          runbook_url: https://github.com/forebay/forebay/blob/main/dashboards/RUNBOOKS.md#forebaymembermemorylow
+      - alert: ForebayMemberMemoryFull
+        expr: forebay_server_memory_pressure == 2
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: A member has no memory for new data.
+          description: '{{ $labels.instance }} refuses puts and new leases with "database space exceeded", without an alarm.'
+          runbook_url: https://github.com/forebay/forebay/blob/main/dashboards/RUNBOOKS.md#forebaymembermemoryfull
       - alert: ForebayNobodyCompacts
         expr: etcd_debugging_mvcc_current_revision - etcd_debugging_mvcc_compact_revision > 5000000
         for: 30m

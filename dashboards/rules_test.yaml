@@ -279,6 +279,8 @@ tests:
     input_series:
       - series: 'etcd_debugging_mvcc_slow_watcher_total{instance="m1", job="etcd"}'
         values: '3x40'
+      - series: 'forebay_mirror_slow_watchers{instance="g1", job="forebay"}'
+        values: '2x40'
     alert_rule_test:
       - eval_time: 10m
         alertname: ForebaySlowWatchers
@@ -290,6 +292,34 @@ tests:
               summary: Watchers do not keep up.
               description: 'm1 has 3 watchers that have been behind for a quarter of an hour.'
               runbook_url: https://github.com/forebay/forebay/blob/main/dashboards/RUNBOOKS.md#forebayslowwatchers
+          - exp_labels: {instance: g1, job: forebay, severity: warning}
+            exp_annotations:
+              summary: Watchers do not keep up.
+              description: 'g1 has 2 watchers that have been behind for a quarter of an hour.'
+              runbook_url: https://github.com/forebay/forebay/blob/main/dashboards/RUNBOOKS.md#forebayslowwatchers
+  - interval: 1m
+    input_series:
+      - series: 'forebay_server_memory_pressure{instance="m1", job="etcd"}'
+        values: '1x10 2x10'
+    alert_rule_test:
+      - eval_time: 6m
+        alertname: ForebayMemberMemoryFull
+      - eval_time: 6m
+        alertname: ForebayMemberMemoryLow
+        exp_alerts:
+          - exp_labels: {instance: m1, job: etcd, severity: warning}
+            exp_annotations:
+              summary: Keys and leases use most of a member's memory.
+              description: m1 will refuse new data if they keep growing.
+              runbook_url: https://github.com/forebay/forebay/blob/main/dashboards/RUNBOOKS.md#forebaymembermemorylow
+      - eval_time: 15m
+        alertname: ForebayMemberMemoryFull
+        exp_alerts:
+          - exp_labels: {instance: m1, job: etcd, severity: critical}
+            exp_annotations:
+              summary: A member has no memory for new data.
+              description: m1 refuses puts and new leases with "database space exceeded", without an alarm.
+              runbook_url: https://github.com/forebay/forebay/blob/main/dashboards/RUNBOOKS.md#forebaymembermemoryfull
   - interval: 1m
     input_series:
       - series: 'etcd_debugging_mvcc_current_revision{instance="m1", job="etcd"}'
