@@ -15,13 +15,20 @@ pub(crate) async fn send(connection: Box<dyn Io>, request: Request) -> anyhow::R
     let detected = Arc::clone(&is_http2);
     let connection = InspectReader::new(connection, move |received: &[u8]| {
         // An HTTP/2 server begins with a short SETTINGS frame.
-        detected.get_or_init(|| matches!(received, [0, 0, _, 4, 0, 0, 0, 0, 0, ..]));
+        if !received.is_empty() {
+            detected.get_or_init(|| matches!(received, [0, 0, _, 4, 0, 0, 0, 0, 0, ..]));
+        }
     });
     let (mut sender, driver) = http1::handshake(TokioIo::new(connection)).await?;
     tokio::spawn(driver);
     sender.send_request(request).await.map_err(|error| match is_http2.get() {
         Some(true) => {
             anyhow!("it speaks only HTTP/2, as some load balancers do; use the address of a member or gateway")
+        }
+        None if error.is_incomplete_message() => {
+            anyhow!(
+                "the response is not HTTP but empty, as from a port that requires TLS or has no room for connections"
+            )
         }
         _ if error.is_parse() || error.is_incomplete_message() => anyhow!("the response is not HTTP"),
         _ => error.into(),
@@ -60,6 +67,6 @@ mod tests {
     async fn an_endpoint_that_speaks_only_http_2_is_named_as_such() {
         assert!(receive(&[0, 0, 0, 4, 0, 0, 0, 0, 0]).await.starts_with("it speaks only HTTP/2"));
         assert_eq!(receive(&[21, 3, 3, 0, 2, 2, 10]).await, "the response is not HTTP");
-        assert_eq!(receive(b"").await, "the response is not HTTP");
+        assert!(receive(b"").await.starts_with("the response is not HTTP but empty"));
     }
 }
