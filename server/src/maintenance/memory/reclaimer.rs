@@ -107,7 +107,8 @@ impl Reclaimer {
             self.evictor.measure();
             self.used_then = used;
         }
-        let leases = self.lessor.upgrade().map_or(0, |lessor| lessor.lock().memory());
+        // A member that stops has no lessor, and must not report that memory has become free.
+        let Some(leases) = self.lessor.upgrade().map(|lessor| lessor.lock().memory()) else { return };
         let keys = self.evictor.memory().keys + leases;
         // In a smaller process, the last measurement may be old.
         let values = if used >= self.limit.part(KEYS_HIGH_PERCENT) { self.evictor.memory().values } else { 0 };
