@@ -91,7 +91,7 @@ pub fn start(
 /// Like [`start`](start()), with the files on the given disk.
 pub async fn start_on(
     disk: Arc<dyn Disk>,
-    config: Config,
+    mut config: Config,
     peer_ports: PeerPorts,
     registry: &Registry,
 ) -> Result<Member, StartError> {
@@ -116,7 +116,7 @@ pub async fn start_on(
     };
     let (bootstrap, others) = plan.map(|plan| (plan.bootstrap, plan.others)).unzip();
     let (task_config, task_memory) = (config.clone(), memory.clone());
-    let (log, db, state, repairs, version_changed_at) = blocking(move || {
+    let (log, db, state, repairs, version_changed_at, has_v2_keys) = blocking(move || {
         let mut log = match log {
             Some(log) => log,
             None => raft::OpenedLog::open(raft_config(&task_config, &task_memory), &dir, bootstrap.as_ref())?,
@@ -136,14 +136,17 @@ pub async fn start_on(
         }
         let (base, entries) = log.entries().ok().flatten().unwrap_or_default();
         // Only releases before 3.6 write v2 keys, and they set no storage version.
-        if state.membership.cluster_version.as_deref().and_then(version::storage).is_none() {
-            warn_of_v2_keys(base.as_ref(), entries);
-        }
+        let is_old = state.membership.cluster_version.as_deref().and_then(version::storage).is_none();
+        let has_v2_keys = is_old && warn_of_v2_keys(base.as_ref(), entries);
         let has_other_version = history::has_other_version(base.as_ref(), entries, &state);
         let version_changed_at = if has_other_version { state.applied.index } else { 0 };
-        Ok((log, db, state, repairs, version_changed_at))
+        Ok((log, db, state, repairs, version_changed_at, has_v2_keys))
     })
     .await?;
+    if has_v2_keys && !std::mem::replace(&mut config.hold_cluster_version, true) {
+        // A new version would cause a snapshot at once, and lock out the etcd that can read the keys.
+        tracing::warn!("holding the cluster version because of the v2 keys, until a restart after the next snapshot");
+    }
     let (member_id, cluster_id) = (log.member_id(), log.cluster_id());
     if state.membership.removed.contains(&member_id) {
         return Err(StartError::Removed(id_text(member_id)));

@@ -134,6 +134,12 @@ async fn the_server_warns_of_v2_keys_in_the_log_and_in_a_snapshot() -> anyhow::R
             target.stop().await?;
             target.restart_as(TargetKind::Server, &["--log-level=warn"]).await?;
             assert_eq!(target.logs().contains("keys of etcd's v2 API"), has_v2_key, "{}", target.logs());
+            if has_v2_key {
+                target.stop().await?;
+                target.restart_as(etcd, &["--enable-v2"]).await?;
+                let found = Call::get("/v2/keys/network").send(target.member).await?.body_text();
+                assert!(found.contains(r#""value":"1""#), "the warning leaves time to act: {found}");
+            }
         }
         Ok(())
     })

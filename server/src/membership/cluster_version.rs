@@ -63,7 +63,7 @@ pub(crate) async fn update(member: &Member) {
     let current = member.cluster_version().as_deref().and_then(Version::parse);
     let reports = reports(member).await;
     let Some(version) = decide(current, lowest_release(&reports), member.downgrade_target()) else { return };
-    // One member's hold is enough, so that a change of the leader cannot end it.
+    // One member's hold is enough, so that it lasts under every Forebay leader.
     let is_held = reports.iter().any(|report| report.holds_version);
     if is_held && current.is_some_and(|current| is_set(current) && current < version) {
         return;
