@@ -9,7 +9,10 @@ use std::{
 };
 
 use arc_swap::ArcSwapOption;
-use forebay_keyspace::{mirror::MirrorReader, watch::Hub};
+use forebay_keyspace::{
+    mirror::MirrorReader,
+    watch::{Hub, HubStats},
+};
 use parking_lot::Mutex;
 use tokio::{
     sync::{Notify, watch},
@@ -150,6 +153,7 @@ impl MirrorState {
     pub(super) fn suspend(&self) {
         self.serving.store(None);
         self.metrics.set_serving(false);
+        self.metrics.set_watch_counts(&HubStats::default());
         self.availability.send_replace(Availability::Filling);
     }
 
