@@ -89,11 +89,13 @@ impl Service for Rpc {
 
 /// Returns true if the member has no memory for another call of this method.
 fn lacks_memory(member: &Member, path: &str) -> bool {
-    /// With these methods, operators examine a member and free memory.
-    const ALWAYS_SERVED: [&str; 7] = [
+    /// With these methods, operators examine a member, and they or clients free memory.
+    const ALWAYS_SERVED: [&str; 9] = [
         "/etcdserverpb.KV/DeleteRange",
         "/etcdserverpb.KV/Compact",
         "/etcdserverpb.Lease/LeaseRevoke",
+        "/v3lockpb.Lock/Unlock",
+        "/v3electionpb.Election/Resign",
         "/etcdserverpb.Auth/Authenticate",
         "/etcdserverpb.Maintenance/",
         "/etcdserverpb.Cluster/",
