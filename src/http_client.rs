@@ -26,9 +26,7 @@ pub(crate) async fn send(connection: Box<dyn Io>, request: Request) -> anyhow::R
             anyhow!("it speaks only HTTP/2, as some load balancers do; use the address of a member or gateway")
         }
         None if error.is_incomplete_message() => {
-            anyhow!(
-                "the response is not HTTP but empty, as from a port that requires TLS or has no room for connections"
-            )
+            anyhow!("the response is empty, as from a port that requires TLS or has no room for connections")
         }
         _ if error.is_parse() || error.is_incomplete_message() => anyhow!("the response is not HTTP"),
         _ => error.into(),
@@ -67,6 +65,6 @@ mod tests {
     async fn an_endpoint_that_speaks_only_http_2_is_named_as_such() {
         assert!(receive(&[0, 0, 0, 4, 0, 0, 0, 0, 0]).await.starts_with("it speaks only HTTP/2"));
         assert_eq!(receive(&[21, 3, 3, 0, 2, 2, 10]).await, "the response is not HTTP");
-        assert!(receive(b"").await.starts_with("the response is not HTTP but empty"));
+        assert!(receive(b"").await.starts_with("the response is empty"));
     }
 }

@@ -17,7 +17,8 @@ pub(super) fn running(facts: &Facts) -> Finding {
     if let Some(first) = silent.first() {
         let why = first.silent.as_deref().unwrap_or_default();
         let evidence = format!("{} of {total} do not answer; {}: {why}", silent.len(), first.url);
-        let is_about_tls = ["certificate", "fatal alert", "is not HTTP"].iter().any(|word| why.contains(word));
+        let is_about_tls =
+            ["certificate", "fatal alert", "is not HTTP", "requires TLS"].iter().any(|word| why.contains(word));
         let next = if why.starts_with(UNRESOLVED) {
             format!("getent hosts {}", shell(host(&first.url)))
         } else if why == PEER_PORT {
