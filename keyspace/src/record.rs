@@ -87,7 +87,7 @@ const EVICTED: u8 = u8::MAX;
 
 /// The memory for a version beside its record: reference count, length and header, its entries in a leaf and in the
 /// history, and what the allocator rounds up.
-pub(crate) const VERSION_OVERHEAD: usize = 2 * size_of::<usize>() + size_of::<RecordHeader>() + 56;
+pub const VERSION_OVERHEAD: usize = 2 * size_of::<usize>() + size_of::<RecordHeader>() + 56;
 
 /// A version of a key, or a tombstone. A clone copies one pointer.
 #[derive(Clone)]

@@ -12,9 +12,10 @@ use forebay_conformance::{
 };
 use forebay_proto::Error;
 use forebay_proto::etcdserverpb::{
-    CompactionRequest, DeleteRangeRequest, HashKvRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
-    WatchCreateRequest, WatchRequest, WatchResponse, kv_client::KvClient, maintenance_client::MaintenanceClient,
-    request_op, watch_client::WatchClient, watch_request::RequestUnion,
+    CompactionRequest, DeleteRangeRequest, HashKvRequest, LeaseGrantRequest, LeaseRevokeRequest, PutRequest,
+    RangeRequest, RequestOp, TxnRequest, WatchCreateRequest, WatchRequest, WatchResponse, kv_client::KvClient,
+    lease_client::LeaseClient, maintenance_client::MaintenanceClient, request_op, watch_client::WatchClient,
+    watch_request::RequestUnion,
 };
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use tonic::{Code, Status, Streaming, transport::Channel};
@@ -28,6 +29,7 @@ tests! {
     // compared with only 40 MB of live data.
     OwnCore a_compaction_returns_memory_of_a_small_store_too = within(check_compaction(4_000, 10 << 10, 10));
     OwnCore keys_beyond_the_memory_limit_and_a_limit_below_the_keys_are_refused;
+    OwnCore a_member_that_is_full_of_leased_keys_serves_and_restarts_after_their_end;
 }
 
 const KEYS: usize = 250;
@@ -196,6 +198,40 @@ async fn check_compaction(live_keys: usize, bytes: usize, versions: usize) -> an
         assert!(found[0].value == vec![7; bytes], "{} after a compaction", key(at));
     }
     Ok(())
+}
+
+async fn a_member_that_is_full_of_leased_keys_serves_and_restarts_after_their_end() -> anyhow::Result<()> {
+    within(async {
+        let args = ["--memory-limit=128MiB"];
+        let (mut target, mut kv) = member(&args).await?;
+        let mut leases = LeaseClient::new(session::connect(&target).await?);
+        leases.lease_grant(LeaseGrantRequest { id: 1, ttl: 600 }).await?;
+        let mut puts = (0..2_000_000).map(|n| {
+            let put = PutRequest { key: format!("/k/{n:07}").into(), lease: 1, ..Default::default() };
+            RequestOp { request: Some(request_op::Request::RequestPut(put)) }
+        });
+        loop {
+            let success: Vec<_> = puts.by_ref().take(128).collect();
+            assert!(!success.is_empty(), "the member has never become full");
+            match kv.txn(TxnRequest { success, ..Default::default() }).await {
+                Err(status) if status.message() == Error::NoSpace.message() => break,
+                Err(status) if status.message() != Error::TooManyRequests.message() => return Err(status.into()),
+                _ => {}
+            }
+        }
+        leases.lease_revoke(LeaseRevokeRequest { id: 1 }).await?;
+        target.stop().await?;
+        target.restart_as(TargetKind::Server, &args).await?;
+        let mut kv = KvClient::new(session::connect(&target).await?);
+        let began = Instant::now();
+        // Just after its start, the process may be at its limit for a moment.
+        while let Err(status) = kv.range(RangeRequest { key: "/k/0000000".into(), ..Default::default() }).await {
+            assert!(began.elapsed() < Duration::from_secs(10), "{status}");
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+        Ok(())
+    })
+    .await
 }
 
 async fn keys_beyond_the_memory_limit_and_a_limit_below_the_keys_are_refused() -> anyhow::Result<()> {

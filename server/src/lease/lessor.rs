@@ -9,10 +9,11 @@ use forebay_keyspace::Change;
 use forebay_proto::{Error, etcdserverpb::LeaseCheckpoint, leasepb};
 use forebay_storage::failpoint::{Point, reach};
 
-use super::{LeaseRules, MAX_TTL_SECONDS, spread};
-
-/// The memory for a lease, in bytes: its state, and its entries in the table and in the order of expiry.
-const LEASE_MEMORY: u64 = size_of::<Lease>() as u64 + 120;
+use super::{
+    LeaseRules, MAX_TTL_SECONDS,
+    memory::{AttachedKeys, KeySet, LeaseMemory},
+    spread,
+};
 
 /// A granted lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -65,7 +66,7 @@ struct Lease {
     revoke_retry: Option<Instant>,
     /// The time of the next checkpoint.
     checkpoint: Option<Instant>,
-    keys: BTreeSet<Box<[u8]>>,
+    keys: KeySet,
 }
 
 /// The leases of the cluster, as known to one member.
@@ -80,8 +81,7 @@ pub struct Lessor {
     rules: LeaseRules,
     /// The term in which this member leads, if it does.
     primary: Option<u64>,
-    /// The sum of [`key_memory`] over all attached keys.
-    key_memory: u64,
+    attached: AttachedKeys,
 }
 
 impl Lessor {
@@ -93,7 +93,7 @@ impl Lessor {
             checkpoints: BTreeSet::new(),
             rules,
             primary: None,
-            key_memory: 0,
+            attached: AttachedKeys::default(),
         }
     }
 
@@ -116,9 +116,9 @@ impl Lessor {
         self.leases.len()
     }
 
-    /// The approximate memory for the leases and for the table's own copies of their keys, in bytes.
-    pub fn memory(&self) -> u64 {
-        self.leases.len() as u64 * LEASE_MEMORY + self.key_memory
+    /// The approximate memory for the leases and their keys.
+    pub fn memory(&self) -> LeaseMemory {
+        self.attached.memory(self.leases.len(), size_of::<Lease>())
     }
 
     /// Grants a lease of `ttl` seconds.
@@ -159,7 +159,7 @@ impl Lessor {
         if let Some(checkpoint) = lease.checkpoint {
             self.checkpoints.remove(&(checkpoint, id));
         }
-        self.key_memory -= lease.keys.iter().map(|key| key_memory(key)).sum::<u64>();
+        self.attached.forget(&lease.keys);
         Ok(lease.keys.into_iter().collect())
     }
 
@@ -177,16 +177,16 @@ impl Lessor {
         if old == new && (new == 0 || self.leases.get(&new).is_some_and(|lease| lease.keys.contains(key))) {
             return;
         }
-        if self.leases.get_mut(&old).is_some_and(|lease| lease.keys.remove(key)) {
-            self.key_memory -= key_memory(key);
+        if let Some(lease) = self.leases.get_mut(&old) {
+            self.attached.remove(&mut lease.keys, key);
         }
         self.attach(new, key);
     }
 
     /// Attaches a key to a lease. Also used for keys read from the db file at start.
     pub fn attach(&mut self, id: i64, key: &[u8]) {
-        if self.leases.get_mut(&id).is_some_and(|lease| lease.keys.insert(key.into())) {
-            self.key_memory += key_memory(key);
+        if let Some(lease) = self.leases.get_mut(&id) {
+            self.attached.insert(&mut lease.keys, key);
         }
     }
 
@@ -354,11 +354,6 @@ impl Lease {
     }
 }
 
-/// The memory for an attached key: its copy, rounded up by the allocator, and its entry in a half-full tree.
-fn key_memory(key: &[u8]) -> u64 {
-    (key.len() + 8 + 2 * size_of::<Box<[u8]>>()) as u64
-}
-
 fn from_seconds(count: i64) -> Duration {
     Duration::from_secs(u64::try_from(count).unwrap_or(0))
 }
@@ -445,12 +440,13 @@ mod tests {
             let mut txn = keyspace.write();
             txn.put(key, b"", lease);
             lessor.observe(&txn.changes()[0]);
-            (lessor.memory() - LEASE_MEMORY) / key_memory(key)
+            (lessor.memory().table, lessor.memory().tombstones)
         };
-        let puts = [(b"a", 1), (b"a", 1), (b"b", 1), (b"a", 0)];
-        assert_eq!(puts.map(|(key, lease)| put(&mut lessor, key, lease)), [1, 1, 2, 1]);
+        let puts = [(b"a", 0), (b"a", 1), (b"a", 1), (b"b", 1), (b"a", 0), (b"b", 0), (b"b", 1)];
+        let (none, one, two) = ((216, 0), (449, 97), (490, 194));
+        assert_eq!(puts.map(|(key, lease)| put(&mut lessor, key, lease)), [none, one, one, two, one, none, one]);
         lessor.revoke(1).unwrap();
-        assert_eq!(lessor.memory(), 0);
+        assert_eq!(lessor.memory(), LeaseMemory::default());
     }
 
     #[test]

@@ -5,6 +5,7 @@
 //! log.
 
 mod lessor;
+mod memory;
 pub(crate) mod requests;
 mod spread;
 

@@ -109,11 +109,11 @@ impl Reclaimer {
         }
         // A member that stops has no lessor, and must not report that memory has become free.
         let Some(leases) = self.lessor.upgrade().map(|lessor| lessor.lock().memory()) else { return };
-        let keys = self.evictor.memory().keys + leases;
+        let keys = self.evictor.memory().keys + leases.table + leases.tombstones;
         // In a smaller process, the last measurement may be old.
         let values = if used >= self.limit.part(KEYS_HIGH_PERCENT) { self.evictor.memory().values } else { 0 };
         self.limit.values.store(values, Ordering::Relaxed);
-        self.limit.leases.store(leases, Ordering::Relaxed);
+        self.limit.leases.store(leases.table, Ordering::Relaxed);
         let is_stuck = self.short_since.is_some_and(|since| since.elapsed() >= SHORTAGE_MAX);
         let pressure = match keys {
             _ if is_stuck || keys >= self.limit.part(KEYS_FULL_PERCENT) => MemoryPressure::Full,
