@@ -6,19 +6,18 @@ use std::{
     time::{Duration, Instant},
 };
 
-use bytes::{BufMut as _, Bytes, BytesMut};
+use bytes::Bytes;
 use forebay_edge::grpc;
 use forebay_proto::{Error, etcdserverpb::*, raftpb};
 use forebay_server::{Config, InitialState};
 use forebay_storage::disk::{Disk, OsDisk};
-use http::{HeaderMap, HeaderValue, Method, Request, StatusCode, Uri};
-use http_body_util::{BodyExt as _, Full};
-use hyper_util::rt::TokioIo;
+use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use prost::Message as _;
 use tokio::net::TcpStream;
 
 use crate::{
     auth::{log_in, set_up_auth},
+    peer_port::{headers, peer_request},
     support::{
         LIMIT, Node, StoppedNode, copy_dir, error, eventually, get, grant, new_dir, put, refusal, watch_create,
         watching_all,
@@ -53,7 +52,7 @@ fn configure(config: &mut Config, name: &str, url: &str, list: &[(String, Vec<St
 /// A running cluster.
 pub struct Cluster {
     pub nodes: Vec<Node>,
-    urls: Vec<String>,
+    pub urls: Vec<String>,
     list: Vec<(String, Vec<String>)>,
 }
 
@@ -438,193 +437,6 @@ async fn only_an_admin_can_promote_a_learner_through_a_follower() {
     assert_eq!(peer_request(root.get("token")).await, StatusCode::PRECONDITION_FAILED);
     assert_eq!(peer_request(alice.get("token")).await, StatusCode::INTERNAL_SERVER_ERROR);
     assert_eq!(peer_request(None).await, StatusCode::INTERNAL_SERVER_ERROR);
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_downgrade_goes_one_version_down_and_is_cancelled() {
-    let cluster = Cluster::start(3, |_| {}).await;
-    let node = &cluster.nodes[0];
-    eventually("the cluster version", || async { node.member.cluster_version().as_deref() == Some("3.7.0") }).await;
-    let peer_request = |action: downgrade_request::DowngradeAction, version: &str| {
-        let wish = DowngradeRequest { action: action as i32, version: version.into() };
-        async move { node.call::<DowngradeResponse>("/etcdserverpb.Maintenance/Downgrade", &wish).await }
-    };
-    use downgrade_request::DowngradeAction::{Cancel, Enable, Validate};
-    assert_eq!(refusal(peer_request(Validate, "3.5.0").await), error(Error::InvalidDowngradeTargetVersion));
-    assert_eq!(refusal(peer_request(Enable, "none").await), error(Error::WrongDowngradeVersionFormat));
-    assert_eq!(peer_request(Validate, "3.6.0").await.unwrap().version, "3.7");
-    peer_request(Enable, "3.6.0").await.unwrap();
-    assert_eq!(refusal(peer_request(Enable, "3.6.0").await), error(Error::DowngradeInProcess));
-    for other in &cluster.nodes {
-        eventually("everybody to know of it", || async {
-            let status = other.status(StatusRequest {}).await.unwrap();
-            status.downgrade_info.unwrap() == DowngradeInfo { enabled: true, target_version: "3.6.0".into() }
-        })
-        .await;
-    }
-    eventually("the cluster version to go down", || async {
-        node.member.cluster_version().as_deref() == Some("3.6.0")
-    })
-    .await;
-    peer_request(Cancel, "").await.unwrap();
-    eventually("the cluster version to come back", || async {
-        node.member.cluster_version().as_deref() == Some("3.7.0")
-    })
-    .await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_follower_holds_the_cluster_version_too() {
-    use downgrade_request::DowngradeAction::{Cancel, Enable};
-    let cluster = Cluster::start(3, |config| config.hold_cluster_version = config.name == "m0").await;
-    let all_at = async |version: &str| {
-        let is_at = |node: &Node| node.member.cluster_version().as_deref() == Some(version);
-        eventually(version, || async { cluster.nodes.iter().all(is_at) }).await;
-    };
-    all_at("3.7.0").await;
-    for (action, version) in [(Enable, "3.6"), (Cancel, "")] {
-        let wish = DowngradeRequest { action: action as i32, version: version.into() };
-        cluster.nodes[0].call::<DowngradeResponse>("/etcdserverpb.Maintenance/Downgrade", &wish).await.unwrap();
-        all_at("3.6.0").await;
-    }
-    // A new leader decides the version at once.
-    let leader = cluster.leader().await;
-    let wish = MoveLeaderRequest { target_id: cluster.nodes[if leader == 1 { 2 } else { 1 }].member.id() };
-    cluster.nodes[leader].call::<MoveLeaderResponse>("/etcdserverpb.Maintenance/MoveLeader", &wish).await.unwrap();
-    tokio::time::sleep(Duration::from_secs(1)).await;
-    assert_eq!(cluster.nodes[0].member.cluster_version().as_deref(), Some("3.6.0"));
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_downgrade_two_versions_below_all_members_is_refused() {
-    use downgrade_request::DowngradeAction::{Cancel, Enable};
-    let node = Node::with(|config| config.hold_cluster_version = true).await;
-    let downgrade = async |action: downgrade_request::DowngradeAction, version: &str| {
-        let wish = DowngradeRequest { action: action as i32, version: version.into() };
-        node.call::<DowngradeResponse>("/etcdserverpb.Maintenance/Downgrade", &wish).await
-    };
-    eventually("the cluster version", || async { node.member.cluster_version().as_deref() == Some("3.7.0") }).await;
-    downgrade(Enable, "3.6").await.unwrap();
-    eventually("the downgrade", || async { node.member.cluster_version().as_deref() == Some("3.6.0") }).await;
-    downgrade(Cancel, "").await.unwrap();
-    assert_eq!(refusal(downgrade(Enable, "3.5").await), error(Error::InvalidDowngradeTargetVersion));
-}
-
-/// Sends a request with this raw body to a member's peer port.
-async fn peer_request(url: &str, method: Method, path: &str, headers: &HeaderMap, body: Bytes) -> (StatusCode, String) {
-    let uri: Uri = url.parse().unwrap();
-    let stream = TcpStream::connect(uri.authority().unwrap().as_str()).await.unwrap();
-    let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.unwrap();
-    tokio::spawn(connection);
-    let mut request = Request::new(Full::new(body));
-    (*request.method_mut(), *request.uri_mut(), *request.headers_mut()) =
-        (method, path.parse().unwrap(), headers.clone());
-    request.headers_mut().insert("host", "peer".parse().unwrap());
-    let (parts, body) = sender.send_request(request).await.unwrap().into_parts();
-    let body = body.collect().await.unwrap().to_bytes();
-    (parts.status, String::from_utf8(body.to_vec()).unwrap())
-}
-
-fn headers(cluster_id: u64, changes: &[(&'static str, &str)]) -> HeaderMap {
-    let mut headers = HeaderMap::new();
-    for (name, value) in [
-        ("x-server-from", "77"),
-        ("x-server-version", "3.7.1"),
-        ("x-min-cluster-version", "3.0.0"),
-        ("x-etcd-cluster-id", &format!("{cluster_id:x}")),
-    ] {
-        headers.insert(name, value.parse().unwrap());
-    }
-    for (name, value) in changes {
-        headers.insert(*name, value.parse().unwrap());
-    }
-    headers
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn hostile_and_lost_peers_are_refused_and_change_nothing() {
-    let cluster = Cluster::start(3, |_| {}).await;
-    let node = &cluster.nodes[0];
-    node.put(put("a", "1")).await.unwrap();
-    let url = &cluster.urls[0];
-    let (cluster_id, own, other) = (node.member.cluster_id(), node.member.id(), cluster.nodes[1].member.id());
-    let fine = headers(cluster_id, &[]);
-    let message = |to: u64, kind: raftpb::MessageType| raftpb::Message {
-        r#type: Some(kind as i32),
-        to: Some(to),
-        from: Some(other),
-        term: Some(1 << 60),
-        index: Some(u64::MAX),
-        commit: Some(u64::MAX),
-        ..Default::default()
-    };
-    let post = |headers: HeaderMap, body: Vec<u8>| async move {
-        peer_request(url, Method::POST, "/raft", &headers, body.into()).await
-    };
-
-    let (status, text) = post(headers(cluster_id + 1, &[]), vec![]).await;
-    assert_eq!((status, &text[..]), (StatusCode::PRECONDITION_FAILED, "cluster ID mismatch\n"));
-    let (status, text) = post(headers(cluster_id, &[("x-server-version", "2.3.0")]), vec![]).await;
-    assert_eq!((status, &text[..]), (StatusCode::PRECONDITION_FAILED, "incompatible version\n"));
-    assert_eq!(post(fine.clone(), b"\xff\xff".to_vec()).await.0, StatusCode::BAD_REQUEST);
-    let lost = message(own ^ 1, raftpb::MessageType::MsgApp).encode_to_vec();
-    let (status, text) = post(fine.clone(), lost).await;
-    let expected = "{\"message\":\"cannot process message to mismatch member\"}";
-    assert_eq!((status, &text[..]), (StatusCode::FORBIDDEN, expected));
-    // Raft drops messages with a commit index or an index beyond the log. A snapshot without a db is refused.
-    assert_eq!(post(fine.clone(), message(own, raftpb::MessageType::MsgHeartbeat).encode_to_vec()).await.0, 204);
-    assert_eq!(post(fine.clone(), message(own, raftpb::MessageType::MsgApp).encode_to_vec()).await.0, 204);
-    assert_eq!(post(fine.clone(), message(own, raftpb::MessageType::MsgSnap).encode_to_vec()).await.0, 400);
-
-    // No correct member forwards these proposals. Applying them would stop all members.
-    let propose = |headers: HeaderMap, request: InternalRaftRequest| async move {
-        peer_request(url, Method::POST, "/forebay/propose", &headers, request.encode_to_vec().into()).await.0
-    };
-    let header = Some(RequestHeader { id: 1, ..RequestHeader::default() });
-    let nothing = InternalRaftRequest { header, ..InternalRaftRequest::default() };
-    let unasked = InternalRaftRequest { put: Some(put("a", "2")), ..nothing.clone() };
-    assert_eq!(propose(headers(cluster_id + 1, &[]), unasked.clone()).await, StatusCode::PRECONDITION_FAILED);
-    assert_eq!(propose(fine.clone(), nothing).await, StatusCode::BAD_REQUEST);
-    assert_eq!(propose(fine.clone(), unasked).await, StatusCode::CONFLICT);
-
-    let get = |path: String, headers: HeaderMap| async move {
-        peer_request(url, Method::GET, &path, &headers, Bytes::new()).await
-    };
-    for (path, headers, status) in [
-        ("/raft".to_owned(), fine.clone(), 405),
-        ("/nothing".to_owned(), fine.clone(), 404),
-        ("/members/nothing".to_owned(), fine.clone(), 400),
-        ("/raft/stream/nothing/1".to_owned(), fine.clone(), 404),
-        ("/raft/stream/msgapp/0".to_owned(), fine.clone(), 404),
-        ("/raft/stream/msgapp/77".to_owned(), fine.clone(), 404),
-        (format!("/raft/stream/msgapp/{other:x}"), fine.clone(), 412),
-    ] {
-        assert_eq!(get(path.clone(), headers).await.0, status, "{path}");
-    }
-
-    // First a length without data, then an invalid db file.
-    let mut body = BytesMut::new();
-    body.put_u64(u64::MAX);
-    let snapshot = |body: Bytes| peer_request(url, Method::POST, "/raft/snapshot", &fine, body);
-    assert_eq!(snapshot(body.freeze()).await.0, StatusCode::BAD_REQUEST);
-    let metadata = raftpb::SnapshotMetadata {
-        conf_state: Some(raftpb::ConfState { voters: vec![own], ..Default::default() }),
-        index: Some(1000),
-        term: Some(9),
-    };
-    let mut forged = message(own, raftpb::MessageType::MsgSnap);
-    forged.snapshot = Some(raftpb::Snapshot { data: None, metadata: Some(metadata) });
-    let mut body = BytesMut::new();
-    body.put_u64(forged.encoded_len() as u64);
-    forged.encode(&mut body).unwrap();
-    body.put_slice(&[7; 10_000]);
-    assert_eq!(snapshot(body.freeze()).await.0, StatusCode::INTERNAL_SERVER_ERROR);
-    let files = std::fs::read_dir(node.path().join("member/snap")).unwrap();
-    let names: Vec<_> = files.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
-    assert!(!names.iter().any(|name| name.starts_with("tmp") || name.ends_with(".snap.db")), "{names:?}");
-
-    eventually("the cluster to go on", || async { node.put(put("b", "1")).await.is_ok() }).await;
-    cluster.agree().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
