@@ -60,7 +60,6 @@ use crate::{
     raft::{self, RaftMetrics},
     rpc::keep_alive::{FORWARDED_RENEWALS_MAX, LONG_QUEUES_MAX},
     stop::{record_end, watch_raft},
-    version,
 };
 
 /// The time that requests of other members get to finish when the member stops. Streams never end by themselves.
@@ -135,9 +134,7 @@ pub async fn start_on(
             bootstrap::check_learners(&state.membership.members, task_config.max_learners)?;
         }
         let (base, entries) = log.entries().ok().flatten().unwrap_or_default();
-        // Only releases before 3.6 write v2 keys, and they set no storage version.
-        let is_old = state.membership.cluster_version.as_deref().and_then(version::storage).is_none();
-        let has_v2_keys = is_old && warn_of_v2_keys(base.as_ref(), entries);
+        let has_v2_keys = state.is_before_3_6() && warn_of_v2_keys(base.as_ref(), entries);
         let has_other_version = history::has_other_version(base.as_ref(), entries, &state);
         let version_changed_at = if has_other_version { state.applied.index } else { 0 };
         Ok((log, db, state, repairs, version_changed_at, has_v2_keys))

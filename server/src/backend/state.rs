@@ -15,7 +15,7 @@ use crate::{
     lease::{LeaseRules, Lessor},
     maintenance::alarms::Alarms,
     raft,
-    version::Version,
+    version::{self, Version},
 };
 
 /// The state that a db file contains.
@@ -31,6 +31,13 @@ pub(crate) struct StoredState {
     pub(crate) term: u64,
     /// The revision of a compaction that was accepted but not finished.
     pub(crate) unfinished: Option<i64>,
+}
+
+impl StoredState {
+    /// Returns true if the cluster's version is unknown or below 3.6, so that etcd may have used its v2 store.
+    pub(crate) fn is_before_3_6(&self) -> bool {
+        self.membership.cluster_version.as_deref().and_then(version::storage).is_none()
+    }
 }
 
 /// The reasons why the state in a db file cannot be used.

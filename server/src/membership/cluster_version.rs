@@ -101,7 +101,7 @@ fn is_set(version: Version) -> bool {
     Some(version) != Version::parse(MIN_CLUSTER)
 }
 
-/// What a member says about its version.
+/// The release of one member, and whether it holds the cluster version.
 struct VersionReport {
     /// `None` if the member did not respond.
     release: Option<Version>,
@@ -113,7 +113,7 @@ fn lowest_release(reports: &[VersionReport]) -> Option<Version> {
     reports.iter().map(|report| report.release).min().flatten()
 }
 
-/// Asks each member.
+/// Returns the report of each member.
 async fn reports(member: &Member) -> Vec<VersionReport> {
     let cluster_state = member.0.cluster.current();
     let (own, others): (Vec<_>, Vec<_>) =

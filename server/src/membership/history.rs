@@ -97,7 +97,7 @@ pub(crate) fn has_other_version(base: Option<&Snapshot>, entries: &[Entry], stat
 
 /// Returns true if the members in a db file may be wrong. Since 3.6, etcd itself reads them, so they are right.
 pub(crate) fn may_have_stale_members(state: &StoredState) -> bool {
-    state.membership.cluster_version.as_deref().is_none_or(|version| version::storage(version).is_none())
+    state.is_before_3_6()
 }
 
 /// Changes the members of a db file to those in the log. Returns the changes to write to the file.
