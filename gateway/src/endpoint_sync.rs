@@ -141,13 +141,12 @@ fn are_members(connected: &[Address], members: &[Vec<Address>]) -> bool {
     connected.iter().all(|address| members.iter().filter(|member| member.contains(address)).count() == 1)
 }
 
-/// One address of each voter: the one in use, or else one with the same scheme. An address that several voters list,
-/// such as 127.0.0.1, is the last choice.
+/// One address of each voter: the one in use, if there is one. An address that several voters list, such as
+/// 127.0.0.1, is the last choice.
 fn one_of_each(used: &[Address], voters: &[Vec<Address>]) -> Vec<Address> {
     let is_shared = |address: &Address| voters.iter().filter(|voter| voter.contains(address)).count() > 1;
     let choose = |voter: &Vec<Address>| {
-        let alike = voter.iter().filter(|address| used.iter().any(|used| used.scheme == address.scheme));
-        alike.min_by_key(|address| (is_shared(address), !used.contains(address))).cloned()
+        voter.iter().min_by_key(|address| (is_shared(address), !used.contains(address))).cloned()
     };
     voters.iter().filter_map(choose).collect()
 }
@@ -199,7 +198,9 @@ mod tests {
 
     #[test]
     fn known_addresses_stay_and_new_ones_have_tls_too() {
-        let voters = [list("https://a:1,https://a:2"), list("http://b:1,https://b:2"), list("http://c:1")];
-        assert_eq!(one_of_each(&list("https://a:2,https://gone:1"), &voters), list("https://a:2,https://b:2"));
+        let used = list("https://a:2,https://gone:1");
+        let mut voters = [list("https://a:1,https://a:2"), list("http://b:1,https://b:2"), list("http://c:1")];
+        voters.iter_mut().for_each(|voter| voter.retain(|address| may_use(address, &used)));
+        assert_eq!(one_of_each(&used, &voters), list("https://a:2,https://b:2"));
     }
 }
