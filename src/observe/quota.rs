@@ -60,8 +60,8 @@ pub fn quota(args: &[String]) -> Result<ExitCode, Problem> {
     let quotas: Quotas = parse_json(&text)?;
     if quotas.storing_denied {
         print_error(
-            "warning: any quotas under forebay/quotas/ stay in force and are not shown, because the gateway is not logged \
-             in as an --upstream-user with the role root\n",
+            "warning: any quotas under forebay/quotas/ stay in force and are not shown, because the gateway is not \
+             logged in as an --upstream-user with the role root\n",
         );
     }
     for Quota { quota, mode, .. } in quotas.quotas.iter().filter(|quota| quota.bytes_uncounted) {

@@ -176,8 +176,8 @@ pub(super) fn memory(facts: &Facts) -> Option<Finding> {
         ["etcd_debugging_mvcc_keys_total", "forebay_server_leases", "etcd_debugging_mvcc_watcher_total"]
             .map(|name| endpoint.page.as_ref().and_then(|page| page.sum(name)).unwrap_or(0.0));
     let content = format!(
-        "It has {keys:.0} keys, {leases:.0} leases and {watchers:.0} watchers; a compaction frees only deleted keys and \
-         old versions"
+        "It has {keys:.0} keys, {leases:.0} leases and {watchers:.0} watchers; a compaction frees only deleted keys \
+         and old versions"
     );
     Some(if failures > 0.0 {
         let evidence = format!(

@@ -110,12 +110,6 @@ impl<S> QuotaLayer<S> {
             let mut counted = None;
             for quota in quotas.clone().filter(concerns) {
                 let mirror = self.counting_mirror(quota, until).await?;
-                if mirror.is_none() && !shared.upstream_quotas.held_last(quota) && WARNINGS.check().is_ok() {
-                    tracing::warn!(
-                        quota = quota.name,
-                        "the quota's bytes are not enforced, because neither a mirror nor the cluster counts them"
-                    );
-                }
                 counted = counted.or(mirror.map(|mirror| (quota, mirror)));
             }
             let Some((quota, (mirror_view, mirror))) = counted else { return Ok(None) };
@@ -164,6 +158,12 @@ impl<S> QuotaLayer<S> {
                 }
                 _ => {}
             }
+        }
+        if !self.admission.0.upstream_quotas.held_last(quota) && WARNINGS.check().is_ok() {
+            tracing::warn!(
+                quota = quota.name,
+                "the quota's bytes are not enforced, because neither a mirror nor the cluster counts them"
+            );
         }
         Ok(None)
     }
