@@ -12,6 +12,7 @@ mod password;
 mod password_workers;
 mod permissions;
 mod rights;
+mod shared_grants;
 mod store;
 #[cfg(test)]
 mod test_numbers;

@@ -27,6 +27,7 @@ use super::{
     go_sort,
     password::{self, UndecodableHash},
     permissions::{GrantedKeys, TreeOrder},
+    shared_grants::SharedGrants,
 };
 use crate::backend::BackendOp;
 
@@ -42,21 +43,22 @@ pub struct AuthStore {
     revision: u64,
     /// The order of permissions in the interval tree. It depends on the cluster version.
     tree_order: TreeOrder,
-    users: BTreeMap<Bytes, CachedRecord<User>>,
-    roles: BTreeMap<Bytes, CachedRecord<Role>>,
+    users: BTreeMap<Bytes, CachedUser>,
+    roles: BTreeMap<Bytes, Role>,
+    shared: SharedGrants,
 }
 
-/// A user or role from the db file, with its combined permissions.
+/// A user from the db file, with the combined permissions of its roles.
 #[derive(Debug)]
-struct CachedRecord<T> {
-    record: T,
+struct CachedUser {
+    record: User,
     /// Computed when it is first needed.
     granted: OnceLock<Arc<GrantedKeys>>,
 }
 
-impl<T> CachedRecord<T> {
-    fn new(record: T) -> CachedRecord<T> {
-        CachedRecord { record, granted: OnceLock::new() }
+impl CachedUser {
+    fn new(record: User) -> CachedUser {
+        CachedUser { record, granted: OnceLock::new() }
     }
 }
 
@@ -64,9 +66,9 @@ impl AuthStore {
     /// Creates the store from the content of a db file.
     pub fn new(file: schema::Auth) -> AuthStore {
         let schema::Auth { enabled, revision, users, roles } = file;
-        let users = users.into_iter().map(|user| (user.name.clone(), CachedRecord::new(user))).collect();
-        let roles = roles.into_iter().map(|role| (role.name.clone(), CachedRecord::new(role))).collect();
-        AuthStore { enabled, revision, tree_order: TreeOrder::default(), users, roles }
+        let users = users.into_iter().map(|user| (user.name.clone(), CachedUser::new(user))).collect();
+        let roles = roles.into_iter().map(|role| (role.name.clone(), role)).collect();
+        AuthStore { enabled, revision, users, roles, ..AuthStore::default() }
     }
 
     /// Returns true if auth is enabled.
@@ -83,7 +85,7 @@ impl AuthStore {
     pub fn set_tree_order(&mut self, tree_order: TreeOrder) {
         self.tree_order = tree_order;
         self.users.values_mut().for_each(|user| user.granted = OnceLock::new());
-        self.roles.values_mut().for_each(|role| role.granted = OnceLock::new());
+        self.shared = SharedGrants::default();
     }
 
     /// The auth revision. It counts the changes.
@@ -209,6 +211,7 @@ impl AuthStore {
         }
         self.roles.remove(name.as_bytes()).ok_or(Error::RoleNotFound)?;
         ops.push(BackendOp::Delete { bucket: schema::AUTH_ROLES, key: name.into() });
+        self.shared.invalidate(name.as_bytes());
         for user in self.users.values_mut() {
             if take_role(&mut user.record, name) {
                 user.granted = OnceLock::new();
@@ -270,7 +273,7 @@ impl AuthStore {
     }
 
     fn role(&self, name: &str) -> Option<&Role> {
-        self.roles.get(name.as_bytes()).map(|role| &role.record)
+        self.roles.get(name.as_bytes())
     }
 
     /// The size of a user in the db file, in bytes; 0 if there is no such user.
@@ -310,23 +313,17 @@ impl AuthStore {
     /// The keys that a user may read and write. Not used for users with the role root.
     pub(super) fn granted(&self, user: &str) -> Option<&Arc<GrantedKeys>> {
         let user = self.users.get(user.as_bytes())?;
-        let order = self.tree_order;
-        Some(user.granted.get_or_init(|| {
-            let roles: Vec<_> = user.record.roles.iter().filter_map(|role| self.roles.get(role.as_bytes())).collect();
-            match &roles[..] {
-                // Many users have only one role, and share its permissions.
-                [role] => {
-                    let made = || GrantedKeys::by(role.record.key_permission.iter(), order);
-                    role.granted.get_or_init(made).clone()
-                }
-                roles => GrantedKeys::by(roles.iter().flat_map(|role| &role.record.key_permission), order),
-            }
-        }))
+        let roles = &user.record.roles;
+        let combine = || {
+            let permissions = roles.iter().filter_map(|name| self.role(name)).flat_map(|role| &role.key_permission);
+            GrantedKeys::by(permissions, self.tree_order)
+        };
+        Some(user.granted.get_or_init(|| self.shared.get(roles, combine)))
     }
 
     fn put_user(&mut self, user: User, ops: &mut Vec<BackendOp>) {
         ops.push(BackendOp::Put(schema::user(&user)));
-        self.users.insert(user.name.clone(), CachedRecord::new(user));
+        self.users.insert(user.name.clone(), CachedUser::new(user));
     }
 
     fn put_role(&mut self, role: Role, ops: &mut Vec<BackendOp>) {
@@ -336,7 +333,8 @@ impl AuthStore {
                 user.granted = OnceLock::new();
             }
         }
-        self.roles.insert(role.name.clone(), CachedRecord::new(role));
+        self.shared.invalidate(&role.name);
+        self.roles.insert(role.name.clone(), role);
     }
 
     /// Increases the auth revision.

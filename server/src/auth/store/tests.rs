@@ -115,6 +115,31 @@ fn the_roles_of_a_user_cover_a_range_together() {
 }
 
 #[test]
+fn users_with_the_same_roles_share_their_permissions_until_a_role_changes() {
+    let mut fixture = Fixture::with_people();
+    fixture.add_role("other").unwrap();
+    fixture.add_user("bob").unwrap();
+    for (user, role) in [("alice", "other"), ("bob", "other"), ("bob", "some")] {
+        fixture.grant_role(user, role).unwrap();
+    }
+    let granted = |fixture: &Fixture, user| fixture.store.granted(user).unwrap().clone();
+    let before = granted(&fixture, "alice");
+    assert!(Arc::ptr_eq(&before, &granted(&fixture, "bob")));
+
+    // The old permissions still exist, in `before`, but nobody gets them.
+    fixture.permit("other", permission(Type::Read, "x", "")).unwrap();
+    assert_eq!((fixture.may_read("alice", "x"), fixture.may_read("bob", "x")), (Ok(()), Ok(())));
+    let _kept = granted(&fixture, "alice");
+    fixture.store.delete_role("other", &mut fixture.ops).unwrap();
+    fixture.add_role("other").unwrap();
+    fixture.grant_role("bob", "other").unwrap();
+    assert_eq!(fixture.may_read("bob", "x"), Err(Error::PermissionDenied));
+
+    fixture.revoke_role("bob", "some").unwrap();
+    assert_eq!((fixture.may_read("alice", "b"), fixture.may_read("bob", "b")), (Ok(()), Err(Error::PermissionDenied)));
+}
+
+#[test]
 fn changes_that_lock_out_all_users_are_refused_while_auth_is_enabled() {
     let mut fixture = Fixture::default();
     assert_eq!(fixture.store.enable(&mut fixture.ops), Err(Error::RootUserNotExist));

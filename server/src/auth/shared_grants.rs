@@ -1,0 +1,40 @@
+//! Lets users with the same roles share their combined permissions, which take about 300 bytes for each permission.
+//!
+//! The unit is the whole list of roles, because the results of a search depend on all permissions in the tree.
+
+use std::{
+    collections::HashMap,
+    sync::{Arc, Weak},
+};
+
+use parking_lot::Mutex;
+
+use super::permissions::GrantedKeys;
+
+/// The combined permissions of each list of roles. They are freed when their last user lets go of them.
+#[derive(Debug, Default)]
+pub(super) struct SharedGrants(Mutex<HashMap<Box<[String]>, Weak<GrantedKeys>>>);
+
+impl SharedGrants {
+    /// Returns the permissions of these roles. Calls `combine` if no user has them.
+    pub(super) fn get(&self, roles: &[String], combine: impl FnOnce() -> Arc<GrantedKeys>) -> Arc<GrantedKeys> {
+        let mut table = self.0.lock();
+        if let Some(granted) = table.get(roles).and_then(Weak::upgrade) {
+            return granted;
+        }
+        // Unused entries are removed before the table would grow. The reserve keeps that rare.
+        if table.len() == table.capacity() {
+            table.retain(|_, granted| granted.strong_count() > 0);
+            let used = table.len();
+            table.reserve(used);
+        }
+        let granted = combine();
+        table.insert(roles.into(), Arc::downgrade(&granted));
+        granted
+    }
+
+    /// Forgets the permissions of all lists with a role, because the role has changed.
+    pub(super) fn invalidate(&mut self, role: &[u8]) {
+        self.0.get_mut().retain(|roles, _| roles.iter().all(|own| own.as_bytes() != role));
+    }
+}
