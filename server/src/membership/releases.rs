@@ -14,6 +14,13 @@ pub struct KnownFault {
     fixed_in: &'static [(u64, u64)],
 }
 
+impl KnownFault {
+    fn affects(&self, release: Version) -> bool {
+        let fixed_in = self.fixed_in.iter().find(|(minor, _)| *minor == release.minor);
+        release.major == 3 && fixed_in.is_some_and(|(_, patch)| release.patch < *patch)
+    }
+}
+
 /// Means that no patch release fixes the fault.
 const NEVER: u64 = u64::MAX;
 
@@ -68,13 +75,17 @@ const FAULTS: [KnownFault; 16] = [
     },
 ];
 
-/// Returns the faults of a release.
+/// The number of faults at the start of [`FAULTS`] for which a release should be replaced at once.
+const URGENT: usize = 3;
+
+/// Returns the faults of a release, the worst first.
 pub fn faults(release: Version) -> impl Iterator<Item = &'static KnownFault> {
-    let has = move |fault: &&KnownFault| {
-        let fixed_in = fault.fixed_in.iter().find(|(minor, _)| *minor == release.minor);
-        release.major == 3 && fixed_in.is_some_and(|(_, patch)| release.patch < *patch)
-    };
-    FAULTS.iter().filter(has)
+    FAULTS.iter().filter(move |fault| fault.affects(release))
+}
+
+/// Returns the worst fault of a release, if the release should be replaced at once.
+pub fn urgent_fault(release: Version) -> Option<&'static KnownFault> {
+    FAULTS[..URGENT].iter().find(|fault| fault.affects(release))
 }
 
 /// The newest patch release to upgrade to, or that of the next minor version if this release is the newest.

@@ -254,46 +254,35 @@ pub(super) fn elections(facts: &Facts) -> Finding {
     }
 }
 
-/// Releases that fixed a loss of data: the version and what it fixed. Older patch releases of the same minor version
-/// are affected.
-const FIXED_RELEASES: [(u64, u64, u64, &str); 3] = [
-    (3, 4, 22, "3.4.22 fixes data loss after a crash during defragmentation"),
-    (3, 5, 3, "3.5.0 to 3.5.2 can corrupt data after a crash"),
-    (3, 5, 6, "3.5.3 to 3.5.5 fix more inconsistencies"),
-];
-
 pub(super) fn versions(facts: &Facts) -> Finding {
     let mut found: Vec<&str> = statuses(facts).map(|(_, status)| status.version.as_str()).collect();
     found.sort_unstable();
     found.dedup();
     let evidence = found.join(", ");
-    let numbers =
-        |version: &str| -> Vec<u64> { version.split(['.', '-']).map(|part| part.parse().unwrap_or(0)).collect() };
-    for version in &found {
-        let [major, minor, patch] = numbers(version)[..].first_chunk().copied().unwrap_or_default();
-        if (major, minor) < (3, 4) {
+    let parsed = || found.iter().filter_map(|version| Some((version, Version::parse(version)?)));
+    for (version, release) in parsed() {
+        if (release.major, release.minor) < (3, 4) {
             return fail(
                 "versions",
                 format!("{version} is no longer maintained: upgrade one minor release at a time, members one by one"),
                 ctl(facts, "endpoint status -w table"),
             );
         }
-        if let Some((.., why)) = FIXED_RELEASES.iter().find(|(a, b, c, _)| (major, minor) == (*a, *b) && patch < *c) {
+        if let Some(fault) = releases::urgent_fault(release) {
             return warn(
                 "versions",
-                format!("{version}: {why}; upgrade to the newest patch release, members one by one"),
+                format!("{version} {}; upgrade to the newest patch release, members one by one", fault.what),
                 ctl(facts, "endpoint status -w table"),
             );
         }
     }
     if found.len() > 1 {
         // Differences between releases matter only in a cluster with several versions.
-        let faulty = found.iter().filter_map(|version| {
-            let release = Version::parse(version)?;
+        let faulty = parsed().filter_map(|(version, release)| {
             let faults: Vec<&str> = releases::faults(release).map(|fault| fault.what).collect();
             (!faults.is_empty()).then(|| format!("; a member of {version} {}", faults.join(", ")))
         });
-        let oldest = found.iter().filter_map(|version| Version::parse(version)).min();
+        let oldest = parsed().map(|(_, release)| release).min();
         let upgrade = match oldest.and_then(releases::upgrade_of) {
             Some(newer) => format!("upgrade the oldest members to {newer} first, one by one"),
             None => "finish the upgrade".to_owned(),
