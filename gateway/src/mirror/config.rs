@@ -31,9 +31,6 @@ pub struct MirrorConfig {
     /// True if a stream ends when its client loses a permission. Otherwise, as in etcd, permissions are checked only
     /// when a watcher is created.
     pub rechecks_watches: bool,
-    /// Most revisions of history to keep. With more history, more clients can resume watches and read past revisions
-    /// without the upstream.
-    pub window_revisions: u64,
     /// Revisions of history to load at the start, if the upstream still has them. With more history, more clients can
     /// resume their watches without the upstream after a restart of the gateway. But the upstream must send all of it
     /// once.
@@ -48,6 +45,10 @@ pub struct MirrorConfig {
 /// The default of [`MirrorConfig::max_bytes`].
 pub const MAX_BYTES: u64 = 1 << 30;
 
+/// Most revisions of history to keep. With more history, more clients can resume watches and read past revisions
+/// without the upstream.
+const WINDOW_REVISIONS: u64 = 100_000;
+
 impl Default for MirrorConfig {
     fn default() -> MirrorConfig {
         MirrorConfig {
@@ -59,7 +60,6 @@ impl Default for MirrorConfig {
             user: None,
             has_common_name: false,
             rechecks_watches: true,
-            window_revisions: 100_000,
             past_revisions: 5_000,
             max_request_bytes: 1536 << 10,
             progress_interval: Duration::from_secs(600),
@@ -80,6 +80,6 @@ impl MirrorConfig {
 
     /// Returns the limits of the history.
     pub(super) fn window(&self) -> WindowLimits {
-        WindowLimits { bytes: self.window_bytes(), revisions: self.window_revisions }
+        WindowLimits { bytes: self.window_bytes(), revisions: WINDOW_REVISIONS }
     }
 }

@@ -492,6 +492,6 @@ async fn blocking<T: Send + 'static>(
 
 /// Returns the revision at which a new mirror's history should begin.
 fn past(present: i64, config: &MirrorConfig) -> i64 {
-    let revisions = config.past_revisions.min(config.window_revisions);
+    let revisions = config.past_revisions.min(config.window().revisions);
     present.saturating_sub_unsigned(revisions).max(1).min(present)
 }
