@@ -2,6 +2,8 @@
 
 use std::{borrow::Cow, fmt};
 
+pub(crate) use forebay_utl::table::bytes;
+
 /// A table, printed with aligned columns or as CSV.
 #[derive(Debug)]
 pub(super) struct Table {
@@ -87,18 +89,6 @@ impl fmt::Display for Table {
         }
         Ok(())
     }
-}
-
-/// Formats a number of bytes with the largest unit that fits.
-pub(crate) fn bytes(bytes: f64) -> String {
-    let units = ["B", "KiB", "MiB", "GiB", "TiB"];
-    let mut value = bytes;
-    let mut unit = 0;
-    while value >= 1024.0 && unit + 1 < units.len() {
-        value /= 1024.0;
-        unit += 1;
-    }
-    if unit == 0 { format!("{value:.0}B") } else { format!("{value:.1}{}", units[unit]) }
 }
 
 /// Formats a rate or a count. Numbers below 100 have one digit after the point.

@@ -187,6 +187,7 @@ impl Space {
     /// Formats the groups as a table. The last line explains the rest of the file.
     #[must_use]
     pub fn table(&self, by: GroupBy) -> String {
+        let size = |bytes: u64| table::bytes(bytes as f64);
         let rows = self.rows(by);
         let recent: u64 = rows.iter().map(|row| row.recent).sum();
         let bytes: u64 = rows.iter().map(|row| row.bytes).sum();
@@ -196,9 +197,9 @@ impl Space {
                     row.name.clone(),
                     row.objects.to_string(),
                     row.live.to_string(),
-                    humane(row.bytes / row.versions.max(1)),
+                    size(row.bytes / row.versions.max(1)),
                     format!("{:.1}", row.versions as f64 / row.objects.max(1) as f64),
-                    humane(row.bytes),
+                    size(row.bytes),
                     percent(row.bytes, self.in_use),
                     percent(row.recent, recent),
                     row.top_key.clone(),
@@ -213,10 +214,10 @@ impl Space {
         table::columns(&head, &cells)
             + &format!(
                 "\nversions {}, pages around them and other buckets {}, free {}: db {}; revision {}, compacted at {}\n",
-                humane(bytes),
-                humane(self.in_use.saturating_sub(bytes)),
-                humane(self.size - self.in_use),
-                humane(self.size),
+                size(bytes),
+                size(self.in_use.saturating_sub(bytes)),
+                size(self.size - self.in_use),
+                size(self.size),
                 self.revision,
                 self.compacted
             )
@@ -251,17 +252,6 @@ impl Space {
 
 fn percent(part: u64, whole: u64) -> String {
     format!("{:.1}%", part as f64 * 100.0 / whole.max(1) as f64)
-}
-
-/// Formats a number of bytes with a suitable unit.
-fn humane(bytes: u64) -> String {
-    const UNITS: [&str; 5] = ["B", "KiB", "MiB", "GiB", "TiB"];
-    let unit = (bytes.checked_ilog2().unwrap_or(0) / 10).min(4) as usize;
-    if unit == 0 {
-        format!("{bytes}B")
-    } else {
-        format!("{:.1}{}", bytes as f64 / 1024f64.powi(unit as i32), UNITS[unit])
-    }
 }
 
 #[cfg(test)]

@@ -84,6 +84,19 @@ pub fn columns(head: &[&str], rows: &[Vec<String>]) -> String {
     out
 }
 
+/// Formats a number of bytes with the largest unit that fits.
+#[must_use]
+pub fn bytes(bytes: f64) -> String {
+    let units = ["B", "KiB", "MiB", "GiB", "TiB"];
+    let mut value = bytes;
+    let mut unit = 0;
+    while value >= 1024.0 && unit + 1 < units.len() {
+        value /= 1024.0;
+        unit += 1;
+    }
+    if unit == 0 { format!("{value:.0}B") } else { format!("{value:.1}{}", units[unit]) }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
