@@ -106,11 +106,11 @@ impl Link {
     }
 
     /// Closes all connections.
-    pub(super) fn close(&self) {
+    pub(super) fn close(&self, reason: &str) {
         self.tasks.lock().drain(..).for_each(|task| task.abort());
         self.msgapp.detach();
         self.message.detach();
-        self.deactivate("the peer is no longer a member");
+        self.deactivate(reason);
     }
 
     pub(super) fn set_urls(&self, urls: &[String]) {

@@ -182,7 +182,7 @@ impl Peers {
         links.retain(|id, link| {
             let stays = !removed.contains(id);
             if !stays {
-                link.close();
+                link.close("the peer is no longer a member");
                 known(*id).set(0);
             }
             stays
@@ -233,7 +233,7 @@ impl Peers {
     /// Closes all links.
     pub(crate) fn close(&self) {
         let _changing = self.0.changing.lock();
-        self.0.links.swap(Arc::default()).values().for_each(|link| link.close());
+        self.0.links.swap(Arc::default()).values().for_each(|link| link.close("this member stops"));
     }
 }
 
