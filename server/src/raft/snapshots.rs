@@ -28,7 +28,13 @@ impl<S: StateMachine, T: Transport> Driver<S, T> {
                 // A member that starts has all entries since the last snapshot in memory.
                 let is_large = self.bytes_since_snapshot >= self.config.catchup_bytes_max;
                 let is_needed = self.snapshot_index < self.state_machine.snapshot_needed_at();
-                if index - self.snapshot_index >= self.config.snapshot_count || is_large || is_needed {
+                let frees_space_at = self.wal.snapshot_needed_at();
+                if (1..=self.snapshot_index).contains(&frees_space_at) {
+                    // After a start, the log has released nothing yet.
+                    self.wal.release_to(self.snapshot_index);
+                }
+                let frees_space = (self.snapshot_index + 1..=index).contains(&frees_space_at);
+                if index - self.snapshot_index >= self.config.snapshot_count || is_large || is_needed || frees_space {
                     reach(Point::RaftSnapshot);
                     let snapshot = self.current_snapshot();
                     self.state_machine.flush();

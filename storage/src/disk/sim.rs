@@ -43,6 +43,8 @@ struct SimState {
     lies: bool,
     is_read_only: bool,
     is_full: bool,
+    /// The free bytes that the disk reports. `None` is unlimited.
+    free: Option<u64>,
     /// The duration of each sync of a file.
     sync_takes: Duration,
     misread: Option<Misread>,
@@ -129,6 +131,11 @@ impl SimDisk {
     /// Makes the disk read-only, like a file system that was remounted after an error, or writable again.
     pub fn set_read_only(&self, is_read_only: bool) {
         self.state.lock().is_read_only = is_read_only;
+    }
+
+    /// From now on, the disk reports this many free bytes.
+    pub fn report_free(&self, bytes: u64) {
+        self.state.lock().free = Some(bytes);
     }
 
     /// From now on, changing the length of a file fails as on a full disk.
@@ -401,7 +408,7 @@ impl Disk for SimDisk {
     }
 
     fn space(&self, _path: &Path) -> io::Result<Space> {
-        Ok(Space { free: u64::MAX, total: u64::MAX })
+        Ok(Space { free: self.state.lock().free.unwrap_or(u64::MAX), total: u64::MAX })
     }
 
     fn is_simulated(&self) -> bool {

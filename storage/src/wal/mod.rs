@@ -10,6 +10,8 @@
 //! one call and syncs it with another. Slow work, such as preallocating the next segment and removing old ones, is done
 //! in the background ([`segment_worker`]).
 //!
+//! On a nearly full disk, the log keeps only the segments that it needs, and preallocates only a part of each.
+//!
 //! **A failed write or sync is final.** After it, the content of the disk is unknown. A second sync may report success
 //! for bytes that the kernel has dropped. So the log is poisoned: every later call fails. Only a new [`Wal::open`],
 //! which relies on checksums alone, can continue.
@@ -102,6 +104,8 @@ pub struct Wal {
     /// Segments that are not needed since a snapshot, oldest first. Up to `segments_max` segments are kept.
     released: VecDeque<SegmentName>,
     segment_worker: SegmentWorker,
+    /// True if the disk was nearly full when segments were last purged.
+    is_space_short: bool,
     poison: Option<String>,
 }
 
@@ -136,6 +140,12 @@ pub fn written_at(dir: &Path) -> Option<SystemTime> {
     let is_segment = |entry: &DirEntry| entry.file_name().to_str().and_then(SegmentName::parse).is_some();
     let segments = dir.read_dir().ok()?.flatten().filter(is_segment);
     segments.filter_map(|segment| segment.metadata().ok()?.modified().ok()).max()
+}
+
+/// The space that the log may take before it needs it: a third of what is free, because the db file grows too. A disk
+/// is nearly full if this is less than a segment.
+fn spare_bytes(disk: &dyn Disk, path: &Path) -> u64 {
+    disk.space(path).map_or(u64::MAX, |space| space.free / 3)
 }
 
 impl Wal {
@@ -205,10 +215,17 @@ impl Wal {
         self.purge();
     }
 
-    /// Removes the oldest released segments beyond [`Options::segments_max`].
+    /// The index of a snapshot that would free space on a nearly full disk, or 0 if none is needed.
+    pub fn snapshot_needed_at(&self) -> u64 {
+        if self.is_space_short && !self.retained.is_empty() { self.tail.name.index + 1 } else { 0 }
+    }
+
+    /// Removes the oldest released segments beyond [`Options::segments_max`], or all of them on a nearly full disk.
     fn purge(&mut self) {
+        self.is_space_short = spare_bytes(&*self.disk, &self.dir) < self.options.segment_bytes;
         let beyond = match self.options.segments_max {
             0 => 0,
+            _ if self.is_space_short => self.released.len(),
             max => self.segments().saturating_sub(max).min(self.released.len()),
         };
         self.segment_worker.remove(self.released.drain(..beyond).map(|name| name.path(&self.dir)));

@@ -19,6 +19,7 @@ use super::{
     recover::{RecordCollector, RecoveredLog, Repair},
     segment::{self, SegmentName},
     segment_worker::{self, SegmentWorker},
+    spare_bytes,
 };
 use crate::{
     data_dir::LockedDataDir,
@@ -71,6 +72,7 @@ impl Wal {
             offset,
             retained: VecDeque::new(),
             released: VecDeque::new(),
+            is_space_short: false,
             poison: None,
         })
     }
@@ -128,15 +130,24 @@ impl Wal {
         }
 
         reach(Point::WalOpenRead);
+        let is_space_short = spare_bytes(&*disk, dir) < options.segment_bytes;
         // Repair only now, so that a log with an error is left unchanged for inspection.
         if is_torn {
-            keep_broken(&*disk, &tail, &path, offset)?;
+            // A full disk is a common cause of a torn write, and the member needs the space more than the copy.
+            let original = if is_space_short {
+                "the disk has no room for a copy of the original"
+            } else {
+                keep_broken(&*disk, &tail, &path)?;
+                "the original has suffix .broken"
+            };
+            tracing::warn!(path = %path.display(), offset, "cut a torn write off the WAL; {original}");
             recovered.repair = Some(Repair { path: path.clone(), offset });
         }
+        let allocated = if is_space_short { tail.file.len().context("read", &path)? } else { options.segment_bytes };
         // Remove everything after the end. It may contain later sectors of a torn write, which must not be read as
         // records when new records reach them.
         tail.file.set_len(offset).context("truncate", &path)?;
-        tail.file.preallocate(options.segment_bytes.max(offset)).context("allocate", &path)?;
+        tail.file.preallocate(allocated.max(offset)).context("allocate", &path)?;
         reach(Point::WalOpenCut);
         tail.file.sync_data().context("sync", &path)?;
         // The previous process may have ended after it named a segment and before the name was durable.
@@ -156,6 +167,7 @@ impl Wal {
             offset,
             retained,
             released,
+            is_space_short,
             poison: None,
         };
         Ok((wal, recovered))
@@ -212,7 +224,7 @@ fn confirm_end(segment: &Segment, path: &Path, crc: Option<u32>, end: u64, was_t
 }
 
 /// Copies a segment before its torn end is cut off.
-fn keep_broken(disk: &dyn Disk, segment: &Segment, path: &Path, offset: u64) -> Result<(), WalError> {
+fn keep_broken(disk: &dyn Disk, segment: &Segment, path: &Path) -> Result<(), WalError> {
     let broken = suffixed(path, ".broken");
     let copy = disk.create(&broken).context("create", &broken)?;
     let mut chunk = vec![0; 1 << 20];
@@ -225,9 +237,7 @@ fn keep_broken(disk: &dyn Disk, segment: &Segment, path: &Path, offset: u64) -> 
         copy.write_at(&chunk[..read], at).context("write", &broken)?;
         at += read as u64;
     }
-    copy.sync_data().context("sync", &broken)?;
-    tracing::warn!(path = %path.display(), offset, "cut a torn write off the WAL; the original has suffix .broken");
-    Ok(())
+    copy.sync_data().context("sync", &broken)
 }
 
 pub(super) fn suffixed(path: &Path, suffix: &str) -> PathBuf {

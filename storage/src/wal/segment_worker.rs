@@ -2,7 +2,10 @@
 
 use std::{io, path::PathBuf, sync::Arc};
 
-use super::error::{Context as _, WalError};
+use super::{
+    error::{Context as _, WalError},
+    spare_bytes,
+};
 use crate::{
     disk::{BackgroundWork, Disk, DiskFile},
     failpoint::{Point, reach},
@@ -116,6 +119,6 @@ fn remove(disk: &dyn Disk, paths: &[PathBuf]) -> usize {
 
 fn prepare(disk: &dyn Disk, path: PathBuf, segment_bytes: u64) -> Result<PreparedSegment, WalError> {
     let file = disk.create(&path).context("create", &path)?;
-    file.preallocate(segment_bytes).context("allocate", &path)?;
+    file.preallocate(segment_bytes.min(spare_bytes(disk, &path))).context("allocate", &path)?;
     Ok(PreparedSegment { path, file })
 }

@@ -50,6 +50,17 @@ fn k10_a_file_cut_anywhere_ends_after_its_last_whole_record() {
 }
 
 #[test]
+fn a_torn_write_on_a_full_disk_is_cut_off_without_a_copy() {
+    let (disk, dir, path, bytes, ends) = sample();
+    let cut = ends[ends.len() - 2] - 1;
+    disk.report_free(0);
+    let recovered = reopen(&disk, dir, &path, bytes[..cut].to_vec()).unwrap();
+    assert!(recovered.repair.is_some() && recovered.entries.len() == 11);
+    assert_eq!(disk.list(dir).unwrap().len(), 1);
+    assert_eq!(disk.contents(&path).unwrap().len(), cut, "the segment takes no more space than before");
+}
+
+#[test]
 fn k10_a_sector_that_never_arrived_ends_the_log_there() {
     let (disk, dir, path, bytes, ends) = sample();
     let whole = reopen(&disk, dir, &path, bytes.clone()).unwrap();

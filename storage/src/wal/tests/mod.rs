@@ -195,6 +195,30 @@ fn released_segments_are_removed_down_to_the_limit_and_the_rest_opens() {
 }
 
 #[test]
+fn on_a_nearly_full_disk_the_log_keeps_and_allocates_only_what_it_needs() {
+    let (disk, dir) = simulated();
+    let mut wal = create(&disk, dir, SMALL);
+    let append = |wal: &mut Wal, indexes: std::ops::RangeInclusive<u64>| {
+        for index in indexes {
+            wal.append(Some(&state(1, index)), &[entry(index, 1, &[1; 200])], true).unwrap();
+        }
+    };
+    append(&mut wal, 1..=100);
+    assert_eq!(wal.snapshot_needed_at(), 0);
+    disk.report_free(300);
+    append(&mut wal, 101..=200);
+    assert!(wal.tail.file.len().unwrap() <= wal.offset.max(100));
+    let needed_at = wal.snapshot_needed_at();
+    assert!((180..=200).contains(&needed_at), "{needed_at}");
+    wal.save_snapshot(&snapshot(needed_at, 1)).unwrap();
+    wal.release_to(needed_at);
+    assert_eq!((wal.segments(), wal.snapshot_needed_at()), (1, 0));
+    drop(wal);
+    assert_eq!(disk.list(dir).unwrap().len(), 1);
+    assert_eq!(indexes(&open(&disk, dir, SMALL).unwrap().1), (needed_at + 1..=200).collect::<Vec<_>>());
+}
+
+#[test]
 fn a_segment_that_cannot_be_removed_leaves_no_gap_behind_it() {
     let (disk, dir) = simulated();
     let mut wal = create(&disk, dir, SMALL);
