@@ -4,6 +4,7 @@
 //! committed together with the index of the last entry that made them. After a crash, the member applies the entries
 //! after that index again, starting with the file's state. The result is the same.
 
+pub(crate) mod disk_reserve;
 pub(crate) mod files;
 pub(crate) mod load;
 mod ops;
@@ -31,6 +32,7 @@ use forebay_storage::{
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use tonic::Status;
 
+use self::disk_reserve::DiskReserve;
 pub use self::ops::BackendOp;
 use crate::{AllocatorControl, metrics::BackendMetrics, raft::panic_text};
 
@@ -65,6 +67,7 @@ pub struct CommitInterval {
 pub struct Backend {
     shared: Arc<BackendWriter>,
     thread: Mutex<Option<JoinHandle<()>>>,
+    pub(crate) reserve: DiskReserve,
 }
 
 struct BackendWriter {
@@ -163,7 +166,7 @@ impl Backend {
             fail: Mutex::new(Some(Box::new(fail))),
             metrics,
         };
-        Backend { shared: Arc::new(shared), thread: Mutex::new(None) }
+        Backend { shared: Arc::new(shared), thread: Mutex::new(None), reserve: DiskReserve::default() }
     }
 
     /// Adds the changes made by the entries up to `index`.

@@ -27,7 +27,7 @@ use crate::{
     backend::Backend,
     config::Config,
     lease::Lessor,
-    maintenance::{disk_space::DiskReserve, memory::MemoryLimit, outage::Outages, stall::StallState},
+    maintenance::{memory::MemoryLimit, outage::Outages, stall::StallState},
     membership::cluster::{self, ClusterView},
     metrics::Metrics,
     peer::Peers,
@@ -63,7 +63,6 @@ pub(crate) struct MemberInner {
     pub(crate) peers_closing: Drain,
     pub(crate) backend: Arc<Backend>,
     pub(crate) disk: Arc<dyn Disk>,
-    pub(crate) reserve: DiskReserve,
     /// Held by the first of the writes that raise the NOSPACE alarm together, so that only one logs it.
     pub(crate) raising_nospace: tokio::sync::Mutex<()>,
     pub(crate) memory: Arc<MemoryLimit>,

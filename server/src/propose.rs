@@ -33,7 +33,7 @@ impl Member {
         self.memory().check_room()?;
         let fits = |quota| self.0.backend.size() + cost < quota;
         let shortage = match self.0.config.quota_backend_bytes.is_none_or(fits) {
-            true if self.0.reserve.try_reserve(cost) => return Ok(()),
+            true if self.0.backend.reserve.try_reserve(cost) => return Ok(()),
             true => DISK_FULL,
             false => "database space exceeded",
         };
@@ -55,14 +55,15 @@ impl Member {
         // This member may lag behind a change of permissions. That matters during an alarm, when older releases check none.
         let is_surely_allowed =
             || self.check_proposal(caller, &request).is_ok() && !self.is_alarm_raised(AlarmType::Nospace);
-        if !self.has_older_members() || is_surely_allowed() {
+        let is_forbidden = alarms::check(&request, |alarm| self.is_alarm_raised(alarm)).is_err();
+        if !is_forbidden && (!self.has_older_members() || is_surely_allowed()) {
             return Either::Left(self.propose_with_term(caller, None, request, deadline));
         }
-        // Members of older releases check fewer permissions, and forget an alarm when another one is raised or cleared.
-        // So a request that must be refused must not get into the log.
+        // A request that must be refused must not get into the log. During an alarm, retries would fill the last disk
+        // space. And members of older releases check fewer permissions, and forget an alarm when another one changes.
         let caller = caller.clone();
         Either::Right(Box::pin(async move {
-            // This member may not have applied the entry that gives or takes the permission.
+            // This member may not have applied the entry that clears the alarm, or gives or takes the permission.
             self.linearize(deadline).await?;
             self.check_proposal(&caller, &request)?;
             self.propose_with_term(&caller, None, request, deadline).await

@@ -43,8 +43,7 @@ use crate::{
     maintenance::{
         auto_compaction,
         compactor::{self, Compactor},
-        corruption,
-        disk_space::{self, DiskReserve},
+        corruption, disk_space,
         memory::MemoryLimit,
         outage::Outages,
         requests::{MAINTENANCE_MAX, SNAPSHOTS_MAX},
@@ -272,7 +271,6 @@ pub async fn start_on(
         peers_closing: Drain::default(),
         backend,
         disk,
-        reserve: DiskReserve::default(),
         raising_nospace: tokio::sync::Mutex::default(),
         memory,
         metrics,

@@ -23,7 +23,7 @@ use forebay_storage::{
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use super::{disk_space::copy_guard, shrink::FileUsage};
+use super::shrink::FileUsage;
 use crate::{
     backend::{Backend, BackendOp},
     metrics::CompactionMetrics,
@@ -225,7 +225,8 @@ impl Compaction {
         if !usage.is_fragmented() {
             return;
         }
-        if self.backend.db().disk_space().is_ok_and(|disk| !usage.can_be_copied(disk)) {
+        let (reserve, db) = (&self.backend.reserve, self.backend.db());
+        if reserve.db_space(db).is_some_and(|disk| !usage.can_be_copied(disk)) {
             tracing::info!(
                 usage.size,
                 usage.in_use,
@@ -233,7 +234,7 @@ impl Compaction {
             );
             return;
         }
-        let disk_guard = copy_guard(self.backend.db());
+        let disk_guard = reserve.copy_guard(db);
         let obstacle = || self.backend.is_half_full().then_some("it would block writers").or_else(&disk_guard);
         if let Err(status) = self.backend.defragment(&obstacle) {
             tracing::warn!(error = status.message(), "cannot release the free space of the db file");

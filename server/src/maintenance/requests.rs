@@ -7,7 +7,6 @@ use forebay_proto::{Error, etcdserverpb::AlarmType};
 use tokio::sync::OwnedSemaphorePermit;
 use tonic::Status;
 
-use super::disk_space::copy_guard;
 use crate::{
     member::{Member, queue_error_status},
     raft::QueueError,
@@ -44,7 +43,8 @@ impl Member {
             self.0.serving.send_replace(false);
         }
         // During the alarm, the copy cannot make it worse for writers, and is the way out.
-        let (is_read_only, disk_guard) = (self.is_alarm_raised(AlarmType::Nospace), copy_guard(self.0.backend.db()));
+        let is_read_only = self.is_alarm_raised(AlarmType::Nospace);
+        let disk_guard = self.0.backend.reserve.copy_guard(self.0.backend.db());
         let obstacle = || disk_guard().filter(|_| !is_read_only);
         let defragmented = self.0.backend.defragment(&obstacle);
         // During the defragmentation there were two db files. Measure the free space again, so that the next write is

@@ -2,7 +2,7 @@
 
 use forebay_storage::disk::Space;
 
-use super::disk_space::room;
+use crate::backend::disk_reserve::room;
 
 /// Free space in the file that is always kept for new data. The limit is this or 30 % of the space in use, whichever is
 /// larger.

@@ -135,6 +135,7 @@ impl SnapshotReceiver {
         };
         let from = id_text(message.from());
         tracing::info!(remote_snapshot_sender_id = from, index = metadata.index(), "receiving database snapshot");
+        let _loan = self.backend.reserve.lend_to_snapshot();
         let file = self.save(&metadata, bytes).await.map_err(|error| unsaved(&error))?;
         self.prepare(&file, &metadata).await.map_err(|error| unsaved(&error))?;
         // Once raft has accepted the snapshot, the file must outlast this call and this process.

@@ -148,7 +148,10 @@ async fn a_member_without_a_quota_is_never_full() {
 async fn the_nospace_alarm_of_any_member_holds_for_all() {
     let node = Node::start().await;
     node.alarm(alarm(AlarmAction::Activate, 12345, AlarmType::Nospace)).await.unwrap();
+    let index = node.status(StatusRequest {}).await.unwrap().raft_index;
     assert_eq!(refusal(node.put(put("a", "1")).await), error(Error::NoSpace));
+    assert_eq!(refusal(node.grant(grant(7, 600)).await), error(Error::NoSpace));
+    assert_eq!(node.status(StatusRequest {}).await.unwrap().raft_index, index, "refused writes stay out of the log");
     // Clearing an alarm needs both its member ID and its type.
     for other in [
         alarm(AlarmAction::Deactivate, 1, AlarmType::Nospace),
@@ -281,6 +284,26 @@ async fn a_defragmentation_is_given_up_before_it_fills_the_disk() {
     assert!(text.ends_with("the disk has no room for a copy of the db file"), "{text}");
     node.put(put("0", "writes go on")).await.unwrap();
     assert_eq!(node.everything().await.len(), 20);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_disk_has_a_reserve_for_the_end_of_leases() {
+    let disk = Arc::new(SmallDisk::default());
+    let node = Node::on_disk(disk.clone()).await;
+    node.grant(grant(7, 600)).await.unwrap();
+    for key in 0..20 {
+        node.put(leased(&format!("{key}{}", "k".repeat(1 << 20)), 7)).await.unwrap();
+    }
+    // This leaves no free pages for the tombstones, and no writes that count against the reserve.
+    node.defragment(DefragmentRequest {}).await.unwrap();
+    disk.is_tight.store(true, Ordering::Relaxed);
+    eventually("the alarm is raised", async || !raised(&node).await.is_empty()).await;
+    node.revoke(LeaseRevokeRequest { id: 7 }).await.unwrap();
+    eventually("writes resume", async || {
+        node.alarm(alarm(AlarmAction::Deactivate, node.member.id(), AlarmType::Nospace)).await.unwrap();
+        node.put(put("a", "1")).await.is_ok()
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -72,7 +72,7 @@ impl Fixture {
 
     fn reread(&self) -> AuthStore {
         let users = self.store.users.values().map(|user| user.record.clone()).collect();
-        let roles = self.store.roles.values().map(|role| role.record.clone()).collect();
+        let roles = self.store.roles.values().cloned().collect();
         AuthStore::new(schema::Auth { enabled: self.store.enabled, revision: self.store.revision, users, roles })
     }
 }
