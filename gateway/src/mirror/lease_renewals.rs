@@ -59,6 +59,9 @@ const UNANSWERED_MAX: usize = 128;
 const REFUSED_MAX: Duration = Duration::from_secs(1);
 /// How long an upstream stream stays open without renewals.
 const IDLE_MAX: Duration = Duration::from_secs(60);
+/// With more pools than this, one without clients keeps no streams. A client that logs in for each renewal would
+/// otherwise take all streams of the upstream.
+const IDLE_POOLS_MAX: usize = 16;
 
 /// The upstream streams that clients share. Clones share them too.
 #[derive(Clone)]
@@ -104,6 +107,7 @@ impl LeaseRenewals {
             streams: VecDeque::new(),
             lost_leader: self.0.leader.lost_by(&head.headers).boxed(),
         };
+        self.0.with_pool(&client.key, StreamPool::add_client);
         let answers =
             stream::try_unfold(
                 client,
@@ -129,7 +133,7 @@ impl RenewalStreams {
         self.ids.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// Changes the pool of a key. A pool exists only while it has streams.
+    /// Changes the pool of a key. A pool exists only while it has streams or clients.
     fn with_pool<T>(&self, key: &StreamKey, change: impl FnOnce(&mut StreamPool) -> T) -> T {
         let mut pools = self.pools.lock();
         let pool = pools.entry(key.clone()).or_default();
@@ -197,6 +201,8 @@ impl Drop for RenewalSession {
         for id in self.streams.drain(..) {
             self.renewals.0.with_pool(&self.key, |pool| pool.abort_if_abandoned(id));
         }
+        let keeps_idle = self.renewals.0.pools.lock().len() <= IDLE_POOLS_MAX;
+        self.renewals.0.with_pool(&self.key, |pool| pool.remove_client(keeps_idle));
     }
 }
 

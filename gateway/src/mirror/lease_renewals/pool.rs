@@ -28,6 +28,8 @@ pub(super) struct StreamPool {
     idle: BTreeSet<StreamId>,
     by_client: HashMap<ClientId, StreamId>,
     by_lease: HashMap<i64, StreamId>,
+    /// The number of open client streams with this identity.
+    clients: usize,
 }
 
 struct PooledStream {
@@ -120,8 +122,20 @@ impl StreamPool {
         self.streams.remove(&id).map(|stream| stream.pending).unwrap_or_default()
     }
 
+    pub(super) fn add_client(&mut self) {
+        self.clients += 1;
+    }
+
+    /// Counts a client as gone. After the last one, the idle streams are closed unless `keeps_idle` is set.
+    pub(super) fn remove_client(&mut self, keeps_idle: bool) {
+        self.clients -= 1;
+        if self.clients == 0 && !keeps_idle {
+            std::mem::take(&mut self.idle).into_iter().for_each(|id| drop(self.close(id)));
+        }
+    }
+
     pub(super) fn is_empty(&self) -> bool {
-        self.streams.is_empty()
+        self.streams.is_empty() && self.clients == 0
     }
 
     /// Removes a stream from its client and its lease.
@@ -194,6 +208,20 @@ mod tests {
             fixture.answer(1, client as i64);
         }
         assert_eq!(fixture.sent(), [[1, 2, 3]]);
+    }
+
+    #[test]
+    fn idle_streams_end_with_the_last_client_unless_they_are_kept() {
+        let mut fixture = Fixture::default();
+        fixture.pool.add_client();
+        fixture.renew(1, 10);
+        fixture.answer(1, 10);
+        fixture.pool.remove_client(true);
+        (0..2).for_each(|_| fixture.pool.add_client());
+        fixture.pool.remove_client(false);
+        assert!(!fixture.streams[0].leases.is_closed());
+        fixture.pool.remove_client(false);
+        assert!(fixture.streams[0].leases.is_closed() && fixture.pool.is_empty());
     }
 
     #[test]
