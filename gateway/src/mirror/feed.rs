@@ -116,7 +116,7 @@ pub(super) struct MirrorFeed {
     scope: MirrorScope,
     /// True if a new mirror of this scope begins without history.
     skips_history: bool,
-    /// The revision at which the history ends, if the current session began with a list at a past revision.
+    /// The revision at which the history ends, if the current session began at a past revision.
     history_end: Option<i64>,
     /// True if the upstream's history does not continue that of the mirror, and so not what watchers have seen.
     is_contradicted: bool,
@@ -257,6 +257,7 @@ impl MirrorFeed {
             self.reached = Arc::default();
         }
         (self.mirror, self.file, self.saved_cluster) = (None, None, None);
+        self.state.metrics.filled(0);
     }
 
     /// Returns a future that ends the mirror's streams. If the upstream contradicts the mirror, their watchers end as
@@ -447,7 +448,9 @@ impl MirrorFeed {
         let read_check = ReadCheck { range: tail::own_range(state, gateway_user.identity(), &ranges), revision: 0 };
         let present = state.quorum_reads.authorize(gateway_user.identity(), false, &read_check).await?;
         self.is_resumed = self.resume(present).await?;
-        if !self.is_resumed {
+        if self.is_resumed {
+            self.history_end = Some(present);
+        } else {
             self.list(present).await?;
         }
         let mirror = self.mirror.as_ref().expect("the mirror was just filled");

@@ -64,6 +64,19 @@ async fn check_list(setup: &Setup, round: &str) {
 }
 
 #[tokio::test]
+async fn keys_that_came_and_went_while_the_gateway_was_stopped_do_not_keep_the_mirror_off() {
+    let (etcd, dir) = (FakeEtcd::new(), tempfile::tempdir().unwrap());
+    etcd.put("k", "v");
+    let etcd = stop(start(&etcd, dir.path()).await, dir.path()).await;
+    let leaked = || (0..300).map(|number| large(number, "leaked"));
+    leaked().for_each(|key| _ = etcd.put(&key, "v"));
+    leaked().for_each(|key| _ = etcd.delete(&key));
+    let setup = start(&etcd, dir.path()).await;
+    setup.get("k").await;
+    assert_eq!((setup.served("hit"), setup.metric("forebay_mirror_rebuilds_total", "too_large")), (1.0, 0.0));
+}
+
+#[tokio::test]
 async fn a_mirror_serves_ten_times_more_than_its_memory() {
     let (setup, _dir) = filled().await;
     check_list(&setup, "first").await;
