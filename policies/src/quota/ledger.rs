@@ -268,6 +268,19 @@ impl Ledger {
         self.budgets.iter().map(|(id, budget)| (id, &budget.stored)).filter(|(_, stored)| **stored != Usage::default())
     }
 
+    /// The `most` budgets that are closest to their limits, in the order of [`Ledger::budgets`]. Clients choose their
+    /// prefixes, so there may be very many.
+    pub fn fullest(&self, most: usize) -> Vec<(&BudgetId, &Usage)> {
+        let share = |(id, usage): &(&BudgetId, &Usage)| self.quotas()[id.quota].share_used(usage);
+        let mut budgets: Vec<_> = self.budgets().collect();
+        if budgets.len() > most {
+            budgets.select_nth_unstable_by(most, |a, b| share(b).total_cmp(&share(a)));
+            budgets.truncate(most);
+            budgets.sort_unstable_by_key(|(id, _)| *id);
+        }
+        budgets
+    }
+
     /// Refuses an object above the limit for its size, and updates that a quota does not allow while it is exceeded.
     fn check_object(
         &self,

@@ -37,7 +37,7 @@ use forebay_policies::{
     Quota,
     file::{QUOTAS_MAX, quotas_from_json},
     prefix,
-    quota::{self, Branch, BudgetId, Ledger, Objects, QuotaDenial, Usage, Writes},
+    quota::{self, Branch, Ledger, Objects, QuotaDenial, Usage, Writes},
 };
 use forebay_proto::{
     KeyRange,
@@ -212,13 +212,8 @@ impl Quotas {
     /// Describes the `most` fullest budgets. `describe` gets the quota, the budget's prefix and its usage.
     pub(crate) fn fullest<T>(&self, most: usize, mut describe: impl FnMut(&Quota, &[u8], &Usage) -> T) -> Vec<T> {
         let state = self.state.lock();
-        let mut budgets: Vec<_> = state.ledger.budgets().collect();
-        if budgets.len() > most {
-            let share = |(id, usage): &(&BudgetId, &Usage)| state.ledger.quotas()[id.quota].share_used(usage);
-            budgets.select_nth_unstable_by(most, |a, b| share(b).total_cmp(&share(a)));
-            budgets.truncate(most);
-        }
-        budgets.into_iter().map(|(id, usage)| describe(&state.ledger.quotas()[id.quota], &id.prefix, usage)).collect()
+        let budgets = state.ledger.fullest(most).into_iter();
+        budgets.map(|(id, usage)| describe(&state.ledger.quotas()[id.quota], &id.prefix, usage)).collect()
     }
 
     fn any(&self) -> bool {

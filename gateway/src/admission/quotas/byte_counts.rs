@@ -24,6 +24,9 @@ use crate::mirror::{FilledMirror, FilledMirrorId, MirrorView};
 /// a larger value, a client without permission to write could block other writes by giving up its requests.
 const UNANSWERED_MAX: Duration = Duration::from_secs(1);
 
+/// The most budgets that the operator sees of the quotas in one mode.
+const BUDGETS_SHOWN: usize = 10_000;
+
 /// The bytes in each budget.
 #[derive(Default)]
 pub(in crate::admission) struct ByteCounts {
@@ -69,20 +72,25 @@ impl ByteCounts {
         }
     }
 
-    /// The usage of each budget, for the operator.
+    /// The usage of the fullest budgets, for the operator.
     pub(in crate::admission) fn usage(&self) -> Vec<BudgetUsage> {
+        // The counts of a mirror that was given up are outdated.
+        if self.mirror().is_none() && !self.mirror_view.get().is_some_and(MirrorView::expects_a_mirror) {
+            return Vec::new();
+        }
         [&self.enforced, &self.shadowed].into_iter().flat_map(|counted| counted.lock().usage()).collect()
     }
 }
 
 impl MirroredUsage {
     fn usage(&self) -> Vec<BudgetUsage> {
-        // A quota with a single budget is listed even if the budget is empty.
+        // A quota with a single budget is always listed, even if the budget is empty.
         let whole = self.ledger.quotas().iter().enumerate().filter(|(_, quota)| quota.per.is_none());
         let whole = whole.map(|(at, quota)| BudgetId { quota: at, prefix: quota.prefix.to_vec() });
-        let empty = whole.filter(|id| self.ledger.used(id) == quota::Usage::default());
-        let empty = empty.map(|id| (id, quota::Usage::default()));
-        let budgets = self.ledger.budgets().map(|(id, usage)| (id.clone(), *usage)).chain(empty);
+        let fullest = self.ledger.fullest(BUDGETS_SHOWN);
+        let missing = whole.filter(|id| fullest.binary_search_by_key(&id, |(listed, _)| listed).is_err());
+        let missing = missing.map(|id| (self.ledger.used(&id), id)).map(|(usage, id)| (id, usage));
+        let budgets = fullest.iter().map(|&(id, usage)| (id.clone(), *usage)).chain(missing);
         let usage = budgets.flat_map(|(BudgetId { quota, prefix }, usage)| {
             let Quota { name, hard, .. } = &self.ledger.quotas()[quota];
             let row = |resource, used, hard: Option<u64>| {
