@@ -165,20 +165,29 @@ pub(super) fn memory(facts: &Facts) -> Option<Finding> {
         let pressure = page.sum("forebay_server_memory_pressure").unwrap_or(0.0);
         (limit > 0.0 || failures > 0.0).then_some((failures, pressure, limit, endpoint))
     });
+    let highest = limited.clone().map(|(_, _, limit, _)| limit).fold(0.0, f64::max);
     let (failures, pressure, limit, endpoint) =
         limited.max_by(|a, b| (a.0, a.1).partial_cmp(&(b.0, b.1)).expect("no NaN"))?;
+    // The default limits of equal machines differ a little.
+    let is_smaller = limit < highest * 0.9;
     let (url, limit) = (&endpoint.url, bytes(limit));
     let shrink = || {
+        if is_smaller {
+            return on_host(host(url), "grep MemTotal /proc/meminfo");
+        }
         let revision = statuses(facts).map(|(_, status)| status.revision).max().unwrap_or(0);
-        facts.access.ctl(url, &format!("compact {revision}"))
+        facts.access.ctl(url, &format!("compact --physical {revision} {PATIENT}"))
     };
     let [keys, leases, watchers] =
         ["etcd_debugging_mvcc_keys_total", "forebay_server_leases", "etcd_debugging_mvcc_watcher_total"]
             .map(|name| endpoint.page.as_ref().and_then(|page| page.sum(name)).unwrap_or(0.0));
-    let content = format!(
-        "It has {keys:.0} keys, {leases:.0} leases and {watchers:.0} watchers; a compaction frees only deleted keys \
-         and old versions"
-    );
+    let advice = match is_smaller {
+        true => {
+            format!("it must store what the others accept, so raise its --memory-limit to their {}", bytes(highest))
+        }
+        false => "a compaction frees only deleted keys and old versions".to_owned(),
+    };
+    let content = format!("It has {keys:.0} keys, {leases:.0} leases and {watchers:.0} watchers; {advice}");
     Some(if failures > 0.0 {
         let evidence = format!(
             "{url} could not read {failures:.0} values from its db file; its log names the page. Stop the member, \

@@ -130,6 +130,14 @@ fn a_member_without_memory_or_with_unreadable_values_is_found() {
     };
     assert_eq!([page(0, 0), page(1, 0), page(2, 0)], [CheckStatus::Pass, CheckStatus::Warn, CheckStatus::Fail]);
     assert_eq!(page(0, 3), CheckStatus::Fail);
+    let unequal = found("memory", |facts| {
+        for (endpoint, (limit, pressure)) in facts.endpoints.iter_mut().zip([(4096, 0), (1024, 2)]) {
+            let page =
+                format!("forebay_server_memory_limit_bytes {limit}\nforebay_server_memory_pressure {pressure}\n");
+            endpoint.page = Some(MetricsPage::parse(&page));
+        }
+    });
+    assert!(unequal.evidence.ends_with("raise its --memory-limit to their 4.0KiB"), "{unequal:?}");
 }
 
 #[test]
