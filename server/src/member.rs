@@ -27,7 +27,7 @@ use crate::{
     backend::Backend,
     config::Config,
     lease::Lessor,
-    maintenance::{memory::MemoryLimit, outage::Outages, stall::StallState},
+    maintenance::{compactor::CompactionBacklog, memory::MemoryLimit, outage::Outages, stall::StallState},
     membership::cluster::{self, ClusterView},
     metrics::Metrics,
     peer::Peers,
@@ -86,6 +86,7 @@ pub(crate) struct MemberInner {
     pub(crate) failed: watch::Sender<Option<MemberEnd>>,
     /// Set when the raft thread has ended.
     pub(crate) raft_ended: watch::Sender<bool>,
+    pub(crate) compactions: CompactionBacklog,
     pub(crate) compactor_thread: Mutex<Option<JoinHandle<()>>>,
 }
 

@@ -190,8 +190,11 @@ pub async fn start_on(
     let cluster = Arc::new(ClusterView::default());
     let waiters = Arc::new(Waiters::default());
     let hub = Hub::new(Arc::new(reader.clone()), config.max_request_bytes);
-    let pace =
-        compactor::CompactionPace { limit: config.compaction_batch_limit, pause: config.compaction_sleep_interval };
+    let pace = compactor::CompactionPace {
+        limit: config.compaction_batch_limit,
+        pause: config.compaction_sleep_interval,
+        memory: memory.clone(),
+    };
     let (compactor, compactor_thread) = Compactor::start(
         keyspace.clone(),
         quotas.clone(),
@@ -201,6 +204,7 @@ pub async fn start_on(
         config.allocator.release,
         fail.clone(),
     );
+    let compactions = compactor.backlog().clone();
     if let Some(revision) = state.unfinished {
         tracing::info!("scheduled-compact-revision" = revision, "resume scheduled compaction");
         drop(compactor.schedule(revision, None));
@@ -285,6 +289,7 @@ pub async fn start_on(
         leader_lost: watch::Sender::default(),
         failed,
         raft_ended,
+        compactions,
         compactor_thread: Mutex::new(Some(compactor_thread)),
     }));
     spawn(upkeep::expire_waiters(member.clone()));

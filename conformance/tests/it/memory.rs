@@ -29,6 +29,7 @@ tests! {
     // compared with only 40 MB of live data.
     OwnCore a_compaction_returns_memory_of_a_small_store_too = within(check_compaction(4_000, 10 << 10, 10));
     OwnCore keys_beyond_the_memory_limit_and_a_limit_below_the_keys_are_refused;
+    OwnCore a_full_member_is_freed_by_deletes_and_compactions_in_quick_turns;
     OwnCore a_member_that_is_full_of_leased_keys_serves_and_restarts_after_their_end;
 }
 
@@ -230,6 +231,32 @@ async fn a_member_that_is_full_of_leased_keys_serves_and_restarts_after_their_en
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
         Ok(())
+    })
+    .await
+}
+
+async fn a_full_member_is_freed_by_deletes_and_compactions_in_quick_turns() -> anyhow::Result<()> {
+    within(async {
+        // With this pace, the compactions of these few keys take as long as those of millions.
+        let args = ["--memory-limit=200MiB", "--compaction-batch-limit=100", "--compaction-sleep-interval=200ms"];
+        let (mut target, mut kv) = member(&args).await?;
+        let long_key = |number: usize| format!("{number:08000}");
+        put_all(&kv, (0..14_000).map(long_key), 1).await?;
+        for first in (0..12_600).step_by(1400) {
+            let [key, range_end] = [first, first + 1400].map(|number| long_key(number).into());
+            let delete = DeleteRangeRequest { key, range_end, prev_kv: false };
+            let deleted = loop {
+                match kv.delete_range(delete.clone()).await {
+                    Err(status) if status.message().contains("a running compaction") => {}
+                    result => break result?.into_inner(),
+                }
+            };
+            let revision = deleted.header.unwrap_or_default().revision;
+            kv.compact(CompactionRequest { revision, physical: false }).await?;
+            let used = target.anonymous_memory()?;
+            assert!(used <= 200 << 20, "{used} bytes after the delete from {first}");
+        }
+        target.restart_as(TargetKind::Server, &args).await
     })
     .await
 }

@@ -180,6 +180,11 @@ impl ReplicatedState {
         batch
     }
 
+    /// Returns true while a compaction has versions left to remove.
+    pub fn is_compacting(&self) -> bool {
+        !self.compactor.backlog().is_empty()
+    }
+
     /// Applies a request. Returns `None` if this version does not know its kind.
     ///
     /// Alarms are checked first, then permissions, then the request itself. This order is etcd's, and determines the

@@ -4,7 +4,8 @@
 use std::{
     fmt::Display,
     sync::{Arc, mpsc},
-    time::Instant,
+    thread,
+    time::{Duration, Instant},
 };
 
 use forebay_keyspace::watch::Hub;
@@ -33,6 +34,9 @@ use crate::{
     raft::{self, BoxError, DropReason, Leadership, PendingSnapshotData, SnapshotData, StateMachine},
 };
 
+/// The longest time for which an entry waits for earlier compactions.
+const COMPACTION_WAIT_MAX: Duration = Duration::from_secs(10);
+
 /// The state machine as raft uses it.
 pub struct Replica {
     /// The replicated state.
@@ -48,10 +52,10 @@ pub struct Replica {
     /// The lease table. It is primary while this member leads.
     pub lessor: Arc<Mutex<Lessor>>,
     /// The time by which every lease is extended when this member becomes leader.
-    pub lease_extension: std::time::Duration,
+    pub lease_extension: Duration,
     pub metrics: ApplyMetrics,
     /// Entries are logged if applying them takes longer.
-    pub warning_apply_duration: std::time::Duration,
+    pub warning_apply_duration: Duration,
     /// The maximum number of learners in the cluster.
     pub max_learners: usize,
     /// The clock for the expiry of leases.
@@ -80,6 +84,15 @@ impl Replica {
         self.waiters.complete(outcomes.into_iter(), began);
         reach(Point::ApplyAnswered);
     }
+
+    /// Waits until earlier compactions have freed their memory. A follower that catches up would otherwise hold all
+    /// the versions at once that the leader had one after the other.
+    fn wait_for_compactions(&self) {
+        let began = Instant::now();
+        while self.machine.is_compacting() && began.elapsed() < COMPACTION_WAIT_MAX {
+            thread::sleep(Duration::from_millis(1));
+        }
+    }
 }
 
 impl StateMachine for Replica {
@@ -93,12 +106,20 @@ impl StateMachine for Replica {
         let began = self.clock.now();
         let mut now = began;
         let mut outcomes = Vec::with_capacity(entries.len());
-        for entry in entries {
+        for (position, entry) in entries.iter().enumerate() {
             let Some(data) = entry.data.as_ref().filter(|data| !data.is_empty()) else { continue };
             let request = read_entry(data.clone()).map_err(|error| apply_error(entry, "a request", &error))?;
             let id = request.header.as_ref().map_or(request.id, |header| header.id);
             reach(Point::ApplyEntry);
             let kind = RequestKind::of(&request);
+            if self.machine.is_compacting() && self.memory.delays_entry(request.compaction.is_some()) {
+                // The compactor removes only what is published.
+                if let Some(previous) = entries[..position].last() {
+                    self.finish(previous, std::mem::take(&mut outcomes), began);
+                }
+                self.wait_for_compactions();
+                now = self.clock.now();
+            }
             self.applying = Some((entry.index(), entry.term(), kind));
             let applied = self.machine.apply(&request, entry.index(), now);
             let outcome = applied.ok_or_else(|| {
@@ -210,6 +231,14 @@ impl StateMachine for Replica {
 
     fn has_spare_memory(&self) -> bool {
         self.memory.has_spare()
+    }
+
+    fn is_out_of_memory(&self) -> bool {
+        self.memory.is_full()
+    }
+
+    fn is_disk_short(&self) -> bool {
+        self.backend.reserve.is_short()
     }
 
     fn needs_restart_to_restore(&self) -> bool {

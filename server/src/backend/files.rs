@@ -83,6 +83,7 @@ pub(crate) fn install_received(
             return Err(StartError::Damaged { path: db.path().to_owned(), reason });
         }
         drop(state);
+        (config.allocator.release)();
         reach(Point::StartInstall);
         let values = memory.loaded_values(&received);
         let (replacement, keys) = load::while_opening(values, |show| db.open_replacement(received, schema::KEY, show))

@@ -9,6 +9,7 @@ use std::{
     panic::{AssertUnwindSafe, catch_unwind},
     sync::{
         Arc,
+        atomic::{AtomicUsize, Ordering},
         mpsc::{Receiver, RecvTimeoutError, Sender, channel},
     },
     thread::JoinHandle,
@@ -23,7 +24,7 @@ use forebay_storage::{
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use super::shrink::FileUsage;
+use super::{memory::MemoryLimit, shrink::FileUsage};
 use crate::{
     backend::{Backend, BackendOp},
     metrics::CompactionMetrics,
@@ -36,18 +37,42 @@ const PAGE_BYTES: u64 = 4096;
 /// The bytes that a commit may copy even if the file has no free space.
 const COPIED_BYTES_MIN: u64 = 1 << 20;
 
+/// The longest pause between two steps while the member needs the memory.
+const URGENT_PAUSE: Duration = Duration::from_millis(1);
+
 /// The speed of compactions.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub struct CompactionPace {
     /// The number of revisions in one step.
     pub limit: usize,
     /// The pause between two steps.
     pub pause: Duration,
+    /// The pause is shorter while keys fill this limit.
+    pub(crate) memory: Arc<MemoryLimit>,
+}
+
+impl CompactionPace {
+    fn next_pause(&self) -> Duration {
+        if self.memory.needs_compaction() { self.pause.min(URGENT_PAUSE) } else { self.pause }
+    }
+}
+
+/// Counts the compactions whose versions are not all removed yet.
+#[derive(Clone, Debug, Default)]
+pub struct CompactionBacklog(Arc<AtomicUsize>);
+
+impl CompactionBacklog {
+    pub fn is_empty(&self) -> bool {
+        self.0.load(Ordering::Relaxed) == 0
+    }
 }
 
 /// A handle of the compaction thread.
 #[derive(Clone, Debug)]
-pub struct Compactor(Sender<CompactionRequest>);
+pub struct Compactor {
+    requests: Sender<CompactionRequest>,
+    backlog: CompactionBacklog,
+}
 
 #[derive(Debug)]
 struct CompactionRequest {
@@ -71,7 +96,7 @@ impl Compactor {
     ) -> (Compactor, JoinHandle<()>) {
         let (compactor, compaction) = Compactor::new(keyspace, quotas, backend, pace.limit, metrics);
         let run = move || {
-            if let Err(panic) = catch_unwind(AssertUnwindSafe(|| run(compaction, pace.pause, release_memory))) {
+            if let Err(panic) = catch_unwind(AssertUnwindSafe(|| run(compaction, &pace, release_memory))) {
                 fail(format!("compaction failed: {}", panic_text(&*panic)));
             }
         };
@@ -89,28 +114,43 @@ impl Compactor {
         metrics: CompactionMetrics,
     ) -> (Compactor, Compaction) {
         let (sender, scheduled) = channel();
-        let (waiting, current, last_removed_bytes) = (VecDeque::new(), None, 0);
-        let compaction =
-            Compaction { scheduled, waiting, current, last_removed_bytes, keyspace, quotas, backend, limit, metrics };
-        (Compactor(sender), compaction)
+        let compactor = Compactor { requests: sender, backlog: CompactionBacklog::default() };
+        let compaction = Compaction {
+            scheduled,
+            waiting: VecDeque::new(),
+            current: None,
+            backlog: compactor.backlog.clone(),
+            last_removed_bytes: 0,
+            keyspace,
+            quotas,
+            backend,
+            limit,
+            metrics,
+        };
+        (compactor, compaction)
+    }
+
+    pub fn backlog(&self) -> &CompactionBacklog {
+        &self.backlog
     }
 
     /// Schedules the removals of the compaction at `revision`, which the keyspace has already accepted. The receiver
     /// resolves when the removals are durable. It fails if the member stops before that.
     pub fn schedule(&self, revision: i64, hash: Option<HashJob>) -> oneshot::Receiver<()> {
         let (done, finished) = oneshot::channel();
+        self.backlog.0.fetch_add(1, Ordering::Relaxed);
         // If the thread has ended, the member is stopping. `done` is dropped then, so the receiver fails.
-        let _ = self.0.send(CompactionRequest { revision, hash, done });
+        let _ = self.requests.send(CompactionRequest { revision, hash, done });
         finished
     }
 }
 
-fn run(mut compaction: Compaction, pause: Duration, release_memory: fn()) {
+fn run(mut compaction: Compaction, pace: &CompactionPace, release_memory: fn()) {
     loop {
         // The thread waits for messages during the pause, so that it notices at once when the member stops. The member
         // must not wait for a long compaction, nor for one whose revision will never be published.
         let another = match compaction.step() {
-            true => compaction.scheduled.recv_timeout(pause),
+            true => compaction.scheduled.recv_timeout(pace.next_pause()),
             false => {
                 release_memory();
                 compaction.scheduled.recv().map_err(|_| RecvTimeoutError::Disconnected)
@@ -130,6 +170,7 @@ pub(crate) struct Compaction {
     scheduled: Receiver<CompactionRequest>,
     waiting: VecDeque<CompactionRequest>,
     current: Option<RunningCompaction>,
+    backlog: CompactionBacklog,
     /// The bytes of keys and values that the last finished compaction has removed.
     last_removed_bytes: u64,
     keyspace: Arc<Mutex<Keyspace>>,
@@ -203,7 +244,9 @@ impl Compaction {
         self.metrics.total_millis.observe(millis(current.began.elapsed()));
         self.metrics.last.set(SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs() as i64);
         // If the file cannot be written, the member stops, and `done` is dropped.
-        if self.backend.flush().is_err() {
+        let flushed = self.backend.flush();
+        self.backlog.0.fetch_sub(1, Ordering::Relaxed);
+        if flushed.is_err() {
             return;
         }
         let db = self.backend.db();
@@ -357,7 +400,7 @@ mod tests {
         let hash = keyspace.compact(101).unwrap();
         keyspace.publish();
         let keyspace = Arc::new(Mutex::new(keyspace));
-        let pace = CompactionPace { limit: 1, pause: Duration::from_secs(3600) };
+        let pace = CompactionPace { limit: 1, pause: Duration::from_secs(3600), memory: Arc::default() };
         let quotas = Arc::new(Quotas::new(keyspace.clone()));
         let (compactor, thread) =
             Compactor::start(keyspace.clone(), quotas, backend.clone(), pace, metrics, || (), fail);

@@ -153,8 +153,21 @@ impl MemoryLimit {
 
     /// Returns true while evictions alone can keep the process from slowing down.
     pub(crate) fn has_spare(&self) -> bool {
-        let values = self.values.load(Ordering::Relaxed);
-        self.used.load(Ordering::Relaxed).saturating_sub(values) < self.part(THROTTLE_PERCENT)
+        self.unevictable() < self.part(THROTTLE_PERCENT)
+    }
+
+    /// Returns true while new data is refused, and evictions cannot bring the process back to its normal speed.
+    pub(crate) fn is_full(&self) -> bool {
+        self.check_room().is_err() && !self.has_spare()
+    }
+
+    /// Returns true while the member needs the memory that unfinished compactions will free.
+    pub(crate) fn needs_compaction(&self) -> bool {
+        self.unevictable() >= self.part(KEYS_FULL_PERCENT)
+    }
+
+    fn unevictable(&self) -> u64 {
+        self.used.load(Ordering::Relaxed).saturating_sub(self.values.load(Ordering::Relaxed))
     }
 
     /// Returns true while there is not even memory for new streams that keep leases alive.
@@ -175,6 +188,17 @@ impl MemoryLimit {
     /// Returns true if the process is so small that it could double.
     pub(crate) fn fits_any_delete(&self) -> bool {
         self.used.load(Ordering::Relaxed) <= self.part(EVICT_PERCENT) / 2
+    }
+
+    /// Returns true if an entry must wait for unfinished compactions before it is applied. That stops raft, so most
+    /// entries wait only if the limit is exceeded.
+    pub(crate) fn delays_entry(&self, is_compaction: bool) -> bool {
+        self.unevictable() >= self.part(100) || is_compaction && self.needs_compaction()
+    }
+
+    /// Returns true if a delete whose tombstones need this many bytes must wait for unfinished compactions.
+    pub(crate) fn delays_delete(&self, needed: u64) -> bool {
+        needed >= self.part(1) && self.needs_compaction()
     }
 
     /// Fails if the tombstones of a delete need too many bytes. Nothing frees them before a compaction, and a member

@@ -154,8 +154,11 @@ impl<S: StateMachine, T: Transport> Driver<S, T> {
             }
             self.node.tick();
             self.drop_expired(now);
-            if self.transfers.need_entries() {
+            if self.transfers.need_entries() || self.state_machine.is_out_of_memory() {
                 self.compact_log();
+            }
+            if self.state_machine.is_disk_short() {
+                self.wal.purge();
             }
             // One tick is enough after a pause, because the waiting messages show what happened in the meantime.
             self.next_tick = (self.next_tick + self.config.tick).max(now);

@@ -158,6 +158,16 @@ pub trait StateMachine: Send + 'static {
         true
     }
 
+    /// Returns true if even the entries that are usually kept take memory that reads need.
+    fn is_out_of_memory(&self) -> bool {
+        false
+    }
+
+    /// Returns true if writes are refused for lack of disk space.
+    fn is_disk_short(&self) -> bool {
+        false
+    }
+
     /// Returns true if the received snapshot cannot be loaded beside the current data, so that only a new process can
     /// install it.
     fn needs_restart_to_restore(&self) -> bool {

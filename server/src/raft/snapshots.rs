@@ -125,6 +125,9 @@ impl<S: StateMachine, T: Transport> Driver<S, T> {
         match is_needed && self.state_machine.has_spare_memory() {
             true => node.compact(u64::MAX, config.transfer_bytes_max),
             false if is_needed => node.compact(u64::MAX, config.catchup_bytes_max),
+            false if self.state_machine.is_out_of_memory() => {
+                return node.compact(config.snapshot_catchup_entries, config.catchup_bytes_max / 8);
+            }
             false => return node.compact(config.snapshot_catchup_entries, config.catchup_bytes_max),
         }
         for member in self.transfers.update(node.base_index(), |member| node.matched(member), self.clock.now()) {

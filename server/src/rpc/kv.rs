@@ -1,6 +1,10 @@
 //! The KV service.
 
-use std::{fmt::Display, sync::Arc, time::Instant};
+use std::{
+    fmt::Display,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use forebay_edge::{
     Body, Request, Response, grpc,
@@ -228,7 +232,7 @@ pub(super) async fn delete_range(member: &Member, request: Request) -> Result<Re
     check::delete_range(&delete)?;
     let deadline = member.deadline(&parts.headers)?;
     let caller = member.caller(&parts, deadline).await?;
-    check_deletes(member, &caller, [&delete].into_iter()).await?;
+    check_deletes(member, &caller, [&delete].into_iter(), deadline).await?;
     let request = InternalRaftRequest { delete_range: Some(delete), ..Default::default() };
     let Outcome::DeleteRange(result) = member.propose(&caller, request, deadline).await? else {
         unreachable!("a deletion was proposed")
@@ -252,7 +256,7 @@ pub(super) async fn txn(member: &Member, request: Request) -> Result<Response, S
         return read(member, &parts, txn, deadline).await;
     }
     let caller = member.caller(&parts, deadline).await?;
-    check_deletes(member, &caller, txn_operations(&txn).filter_map(as_delete)).await?;
+    check_deletes(member, &caller, txn_operations(&txn).filter_map(as_delete), deadline).await?;
     read_values_first(member, &caller, &txn).await?;
     let is_wrapped = member.has_older_members() && release_differences::may_diverge(&txn);
     let txn = if is_wrapped { release_differences::wrap(txn) } else { txn };
@@ -270,11 +274,15 @@ fn as_delete(request: &request_op::Request) -> Option<&DeleteRangeRequest> {
     }
 }
 
-/// Refuses the deletes of a request if their tombstones do not fit into memory.
+/// The interval at which a delete checks if the compactions have finished.
+const COMPACTION_POLL: Duration = Duration::from_millis(20);
+
+/// Refuses the deletes of a request if their tombstones do not fit into memory, or waits for a compaction to free it.
 async fn check_deletes(
     member: &Member,
     caller: &Caller,
     deletes: impl Iterator<Item = &DeleteRangeRequest>,
+    deadline: Deadline,
 ) -> Result<(), Status> {
     if member.memory().fits_any_delete() {
         return Ok(());
@@ -290,7 +298,18 @@ async fn check_deletes(
     let count = move || {
         reader.evaluate(|snapshot| Ok(ranges.iter().map(|range| eval::tombstone_memory(snapshot, &range)).sum()))
     };
-    member.memory().check_tombstones(tokio::task::spawn_blocking(count).await.map_err(task_failed)??)
+    let needed = tokio::task::spawn_blocking(count).await.map_err(task_failed)??;
+    member.memory().check_tombstones(needed)?;
+    // A client that deletes and compacts in turns is faster than the compactions.
+    while member.memory().delays_delete(needed) && !member.0.compactions.is_empty() {
+        if deadline.left(Instant::now()) < 10 * COMPACTION_POLL {
+            return Err(Status::resource_exhausted(
+                "forebay: the delete needs the memory that a running compaction frees; try again when it has finished",
+            ));
+        }
+        tokio::time::sleep(COMPACTION_POLL).await;
+    }
+    Ok(())
 }
 
 /// Reads the cold values on which a write depends, before it is proposed.

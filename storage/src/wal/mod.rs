@@ -221,7 +221,7 @@ impl Wal {
     }
 
     /// Removes the oldest released segments beyond [`Options::segments_max`], or all of them on a nearly full disk.
-    fn purge(&mut self) {
+    pub fn purge(&mut self) {
         self.is_space_short = spare_bytes(&*self.disk, &self.dir) < self.options.segment_bytes;
         let beyond = match self.options.segments_max {
             0 => 0,
