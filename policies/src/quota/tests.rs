@@ -220,6 +220,17 @@ fn budgets_are_divided_by_segments() {
 }
 
 #[test]
+fn the_fullest_budgets_are_listed_in_order() {
+    let mut ledger = Ledger::new(vec![quota("/e/", Some(3), objects(9))]);
+    for key in ["/e/a/1", "/e/a/2", "/e/b/1", "/e/c/1", "/e/c/2", "/e/c/3"] {
+        ledger.put(key.as_bytes(), None, 10);
+    }
+    let listed = |most| ledger.fullest(most).into_iter().map(|(id, _)| &id.prefix[..]).collect::<Vec<_>>();
+    assert_eq!(listed(2), [b"/e/a/", b"/e/c/"]);
+    assert_eq!(listed(3).len(), 3);
+}
+
+#[test]
 fn all_revisions_count_until_they_are_compacted() {
     let hard = HardLimits { uncompacted_bytes: Some(30), ..HardLimits::default() };
     let mut store = Store::new([quota("/e/", None, hard)]);

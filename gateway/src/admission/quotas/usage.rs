@@ -1,6 +1,6 @@
 //! Counts the usage of quotas while no client writes: in the background, and when the operator asks.
 
-use std::{cmp::Reverse, collections::HashSet, ops::ControlFlow, time::Duration};
+use std::{cmp::Reverse, collections::HashSet, ops::ControlFlow, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use forebay_keyspace::Snapshot;
@@ -56,7 +56,7 @@ impl Admission {
     /// The usage of every budget in the active policy. A budget that could not be counted in time shows its last known
     /// count.
     pub(crate) async fn usage(&self) -> Vec<BudgetUsage> {
-        let shared = &*self.0;
+        let shared = &self.0;
         let active_policy = shared.active_policy.load_full();
         if let Some(gateway_client) = shared.gateway_client.get() {
             let own = active_policy.policy.quotas.iter().filter(|quota| !shared.upstream_quotas.holds(quota));
@@ -115,10 +115,15 @@ impl AdmissionState {
     ///
     /// The count in a range response covers all keys from the start of the range. So the difference between the counts
     /// of two ranges is the number of keys between their starts. Each range returns only its first key.
-    async fn count_objects(&self, gateway_client: &GatewayClient, quota: &Quota) -> Result<(), Status> {
+    async fn count_objects(self: &Arc<Self>, gateway_client: &GatewayClient, quota: &Quota) -> Result<(), Status> {
         let Some(limit) = quota.hard.objects else { return Ok(()) };
-        if let Some(folders) = self.mirrored_folders(quota).filter(|folders| folders.len() > UPSTREAM_BUDGETS_MAX) {
-            self.record_fullest(quota, limit, folders);
+        let (shared, owned) = (self.clone(), quota.clone());
+        let count_in_mirror = move || {
+            let folders = shared.mirrored_folders(&owned).filter(|folders| folders.len() > UPSTREAM_BUDGETS_MAX);
+            folders.map(|folders| shared.record_fullest(&owned, limit, folders)).is_some()
+        };
+        // There may be as many folders as keys, which takes too long for a thread that serves clients.
+        if quota.per.is_some() && tokio::task::spawn_blocking(count_in_mirror).await.unwrap_or(false) {
             return Ok(());
         }
         let (mut key, range_end) = guard::key_and_range_end(&prefix::range(&quota.prefix));
