@@ -340,7 +340,7 @@ impl<S: StateMachine, T: Transport> Driver<S, T> {
 
     /// Writes the commit index if no append has included it, at a time when there is nothing else to do. This needs no
     /// sync: if it is lost, a restarted member learns the commit index from the leader.
-    fn write_commit(&mut self) -> Result<(), RaftError> {
+    pub(super) fn write_commit(&mut self) -> Result<(), RaftError> {
         if self.commit_unwritten {
             reach(Point::RaftRest);
             self.append(Some(self.node.hard_state()), &[], false)?;

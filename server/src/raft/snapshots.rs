@@ -65,6 +65,8 @@ impl<S: StateMachine, T: Transport> Driver<S, T> {
                 if metadata.index() < self.snapshot_index {
                     return Ok(());
                 }
+                // A start ignores a snapshot above the commit index, and the older ones may be purged.
+                self.write_commit()?;
                 let written = self.wal.save_snapshot(&wal_record(&metadata))?;
                 self.observe_write(written);
                 self.wal.release_to(metadata.index());

@@ -110,7 +110,8 @@ pub trait DiskFile: fmt::Debug + Send + Sync {
     fn allocate(&self, len: u64) -> io::Result<()>;
     /// Like [`DiskFile::allocate`], but succeeds if the disk is full. The file then grows as it is written.
     fn preallocate(&self, len: u64) -> io::Result<()> {
-        match self.allocate(len) {
+        // The system refuses a length of zero.
+        match self.allocate(len.max(1)) {
             Err(error) if error.kind() == io::ErrorKind::StorageFull => Ok(()),
             result => result,
         }

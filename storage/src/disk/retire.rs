@@ -18,12 +18,15 @@ use nix::libc;
 const STEP: u64 = 8 << 20;
 /// The pause after each step, as a multiple of the time that the step took.
 const LEFT_TO_OTHERS: u32 = 2;
+/// With less free space, the next write or the disarming of an alarm may depend on the file's space.
+const FREE_MIN: u64 = 512 << 20;
 
-/// Starts a thread that empties a deleted file. Returns `None` for a small file, and for one that is still in use: under
-/// another name, or by a program that copies it.
+/// Starts a thread that empties a deleted file. Returns `None` for a small file, on a disk that needs the space at once,
+/// and for a file that is still in use: under another name, or by a program that copies it.
 pub(super) fn free_gradually(file: &File) -> io::Result<Option<JoinHandle<io::Result<()>>>> {
     let metadata = file.metadata()?;
-    if metadata.len() <= STEP || metadata.nlink() > 0 || !is_only_user(file) {
+    let is_short = rustix::fs::fstatvfs(file).is_ok_and(|disk| disk.f_bavail * disk.f_frsize < FREE_MIN);
+    if is_short || metadata.len() <= STEP || metadata.nlink() > 0 || !is_only_user(file) {
         return Ok(None);
     }
     let (file, mut len) = (file.try_clone()?, metadata.len());

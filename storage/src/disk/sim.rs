@@ -519,6 +519,9 @@ impl DiskFile for SimFile {
     }
 
     fn allocate(&self, len: u64) -> io::Result<()> {
+        if len == 0 {
+            return Err(io::ErrorKind::InvalidInput.into());
+        }
         let is_shorter = (self.inode.lock().live.len() as u64) < len;
         if is_shorter { self.set_len(len) } else { Ok(()) }
     }

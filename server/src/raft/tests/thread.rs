@@ -393,6 +393,26 @@ fn a_db_that_the_log_does_not_know_is_refused() {
 }
 
 #[test]
+fn a_nearly_full_disk_gets_a_snapshot_for_each_segment() {
+    let disk = disk();
+    disk.report_free(0);
+    let wal = forebay_storage::wal::Options { segment_bytes: 4096, segments_max: 5 };
+    let fixture = start(&disk, RaftConfig { wal, ..config() }, AppliedPosition::default());
+    fixture.seen.durable.store(u64::MAX, Ordering::Relaxed);
+    let is_first = |name: &String| name.starts_with("0000000000000000-");
+    let mut proposed = 0;
+    while disk.list(Path::new("/data/member/wal")).unwrap().iter().any(is_first) {
+        assert!(proposed < 9000, "the first segment stays");
+        fixture.propose(proposed..proposed + 1);
+        proposed += 1;
+        fixture.wait_for_values(proposed as usize);
+    }
+    let config = fixture.config.clone();
+    fixture.stop();
+    assert!(OpenedLog::open(config, &locked(&disk), None).unwrap().snapshot_index() > 0);
+}
+
+#[test]
 fn a_snapshot_waits_for_the_db_and_then_releases_the_log() {
     let disk = disk();
     let config = RaftConfig { snapshot_count: 100, ..config() };

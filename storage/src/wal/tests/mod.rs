@@ -205,8 +205,10 @@ fn on_a_nearly_full_disk_the_log_keeps_and_allocates_only_what_it_needs() {
     };
     append(&mut wal, 1..=100);
     assert_eq!(wal.snapshot_needed_at(), 0);
+    disk.report_free(0);
+    append(&mut wal, 101..=150);
     disk.report_free(300);
-    append(&mut wal, 101..=200);
+    append(&mut wal, 151..=200);
     assert!(wal.tail.file.len().unwrap() <= wal.offset.max(100));
     let needed_at = wal.snapshot_needed_at();
     assert!((180..=200).contains(&needed_at), "{needed_at}");
