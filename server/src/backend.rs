@@ -251,6 +251,11 @@ impl Backend {
         self.shared.committed_revision.load(Ordering::Relaxed)
     }
 
+    /// Returns true once the member has begun to stop.
+    pub(crate) fn is_stopping(&self) -> bool {
+        self.shared.is_stopping.load(Ordering::Relaxed)
+    }
+
     /// The db file, for reading only.
     pub fn db(&self) -> &Db {
         &self.shared.db
@@ -267,7 +272,7 @@ impl Backend {
         }
         let reason = Cell::new(None);
         let is_wanted = || {
-            reason.set(self.shared.is_stopping.load(Ordering::Relaxed).then_some("the member stops").or_else(obstacle));
+            reason.set(self.is_stopping().then_some("the member stops").or_else(obstacle));
             reason.get().is_none()
         };
         let metrics = &self.shared.metrics;

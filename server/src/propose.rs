@@ -63,6 +63,8 @@ impl Member {
         // space. And members of older releases check fewer permissions, and forget an alarm when another one changes.
         let caller = caller.clone();
         Either::Right(Box::pin(async move {
+            // etcd reports a request that is too large first.
+            check_limits(&request, &caller, &self.0.auth, self.0.config.max_request_bytes).map_err(|status| *status)?;
             // This member may not have applied the entry that clears the alarm, or gives or takes the permission.
             self.linearize(deadline).await?;
             self.check_proposal(&caller, &request)?;

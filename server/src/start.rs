@@ -312,6 +312,7 @@ impl Member {
     /// Waits until a started member can serve clients, which needs a quorum.
     pub async fn join(&self) -> Result<(), StartError> {
         announce_after_replay(self).await?;
+        self.memory().set_caught_up();
         spawn(upkeep::expire_leases(self.clone()));
         spawn(disk_space::watch(self.clone()));
         if let Some(wanted) = self.config().auto_compaction {

@@ -6,6 +6,7 @@ pub(crate) mod hostile;
 use std::time::{Duration, Instant};
 
 use forebay_conformance::{
+    cluster::Cluster,
     session,
     target::{Target, TargetKind, require},
     tools::Tool,
@@ -30,6 +31,8 @@ tests! {
     OwnCore a_compaction_returns_memory_of_a_small_store_too = within(check_compaction(4_000, 10 << 10, 10));
     OwnCore keys_beyond_the_memory_limit_and_a_limit_below_the_keys_are_refused;
     OwnCore a_full_member_is_freed_by_deletes_and_compactions_in_quick_turns;
+    OwnCore a_full_follower_that_catches_up_waits_for_its_compactions;
+    OwnCore deletes_without_a_compaction_are_refused_while_the_member_can_still_start;
     OwnCore a_member_that_is_full_of_leased_keys_serves_and_restarts_after_their_end;
 }
 
@@ -235,27 +238,79 @@ async fn a_member_that_is_full_of_leased_keys_serves_and_restarts_after_their_en
     .await
 }
 
+/// With this pace, the compactions of a few long keys take as long as those of millions of short ones.
+const SLOW_COMPACTIONS: [&str; 3] =
+    ["--memory-limit=200MiB", "--compaction-batch-limit=100", "--compaction-sleep-interval=200ms"];
+/// The number of long keys that nearly fill that limit.
+const LONG_KEYS: usize = 14_000;
+
+fn long_key(number: usize) -> String {
+    format!("{number:08000}")
+}
+
+/// Deletes one tenth of the long keys, and starts a compaction.
+async fn delete_and_compact(kv: &mut KvClient<Channel>, tenth: usize) -> Result<(), Status> {
+    let [key, range_end] = [tenth, tenth + 1].map(|tenths| long_key(tenths * LONG_KEYS / 10).into());
+    let delete = DeleteRangeRequest { key, range_end, prev_kv: false };
+    let deleted = loop {
+        match kv.delete_range(delete.clone()).await {
+            Err(status) if status.message().contains("a running compaction") => {}
+            result => break result?.into_inner(),
+        }
+    };
+    let revision = deleted.header.unwrap_or_default().revision;
+    kv.compact(CompactionRequest { revision, physical: false }).await.map(drop)
+}
+
 async fn a_full_member_is_freed_by_deletes_and_compactions_in_quick_turns() -> anyhow::Result<()> {
     within(async {
-        // With this pace, the compactions of these few keys take as long as those of millions.
-        let args = ["--memory-limit=200MiB", "--compaction-batch-limit=100", "--compaction-sleep-interval=200ms"];
-        let (mut target, mut kv) = member(&args).await?;
-        let long_key = |number: usize| format!("{number:08000}");
-        put_all(&kv, (0..14_000).map(long_key), 1).await?;
-        for first in (0..12_600).step_by(1400) {
-            let [key, range_end] = [first, first + 1400].map(|number| long_key(number).into());
-            let delete = DeleteRangeRequest { key, range_end, prev_kv: false };
-            let deleted = loop {
-                match kv.delete_range(delete.clone()).await {
-                    Err(status) if status.message().contains("a running compaction") => {}
-                    result => break result?.into_inner(),
-                }
-            };
-            let revision = deleted.header.unwrap_or_default().revision;
-            kv.compact(CompactionRequest { revision, physical: false }).await?;
+        let (mut target, mut kv) = member(&SLOW_COMPACTIONS).await?;
+        put_all(&kv, (0..LONG_KEYS).map(long_key), 1).await?;
+        for tenth in 0..9 {
+            delete_and_compact(&mut kv, tenth).await?;
             let used = target.anonymous_memory()?;
-            assert!(used <= 200 << 20, "{used} bytes after the delete from {first}");
+            assert!(used <= 200 << 20, "{used} bytes after tenth {tenth}");
         }
+        target.restart_as(TargetKind::Server, &SLOW_COMPACTIONS).await
+    })
+    .await
+}
+
+async fn a_full_follower_that_catches_up_waits_for_its_compactions() -> anyhow::Result<()> {
+    require(&[TargetKind::Server])?;
+    within(async {
+        let args = ["--memory-limit=128MiB", "--log-level=info"];
+        let mut cluster = Cluster::start(&[TargetKind::Server; 3], &args).await?;
+        let leader = cluster.leader().await?;
+        let (mut kv, follower) = (cluster.members[leader].kv(), (leader + 1) % 3);
+        put_all(&kv, (0..LONG_KEYS / 2).map(long_key), 1).await?;
+        cluster.agree().await?;
+        cluster.stop(follower).await?;
+        for tenth in 0..4 {
+            delete_and_compact(&mut kv, tenth).await?;
+        }
+        cluster.restart_as(follower, TargetKind::Server).await?;
+        cluster.agree().await?;
+        let log = cluster.members[follower].log();
+        assert!(log.contains("catching up pauses until a compaction has freed memory"), "{log}");
+        Ok(())
+    })
+    .await
+}
+
+async fn deletes_without_a_compaction_are_refused_while_the_member_can_still_start() -> anyhow::Result<()> {
+    within(async {
+        let args = ["--memory-limit=200MiB"];
+        let (mut target, mut kv) = member(&args).await?;
+        let mut keys = (0..LONG_KEYS).map(long_key);
+        put_all(&kv, keys.clone(), 1).await?;
+        let refusal = loop {
+            let key = keys.next().expect("not all tombstones fit").into();
+            if let Err(status) = kv.delete_range(DeleteRangeRequest { key, ..Default::default() }).await {
+                break status;
+            }
+        };
+        assert!(refusal.message().contains("compact before you delete more keys"), "{refusal}");
         target.restart_as(TargetKind::Server, &args).await
     })
     .await

@@ -34,9 +34,6 @@ use crate::{
     raft::{self, BoxError, DropReason, Leadership, PendingSnapshotData, SnapshotData, StateMachine},
 };
 
-/// The longest time for which an entry waits for earlier compactions.
-const COMPACTION_WAIT_MAX: Duration = Duration::from_secs(10);
-
 /// The state machine as raft uses it.
 pub struct Replica {
     /// The replicated state.
@@ -88,8 +85,8 @@ impl Replica {
     /// Waits until earlier compactions have freed their memory. A follower that catches up would otherwise hold all
     /// the versions at once that the leader had one after the other.
     fn wait_for_compactions(&self) {
-        let began = Instant::now();
-        while self.machine.is_compacting() && began.elapsed() < COMPACTION_WAIT_MAX {
+        tracing::info!("catching up pauses until a compaction has freed memory");
+        while self.machine.is_compacting() && !self.backend.is_stopping() {
             thread::sleep(Duration::from_millis(1));
         }
     }
@@ -112,7 +109,7 @@ impl StateMachine for Replica {
             let id = request.header.as_ref().map_or(request.id, |header| header.id);
             reach(Point::ApplyEntry);
             let kind = RequestKind::of(&request);
-            if self.machine.is_compacting() && self.memory.delays_entry(request.compaction.is_some()) {
+            if self.machine.is_compacting() && !self.backend.is_stopping() && self.memory.delays_apply() {
                 // The compactor removes only what is published.
                 if let Some(previous) = entries[..position].last() {
                     self.finish(previous, std::mem::take(&mut outcomes), began);

@@ -14,6 +14,7 @@ use forebay_storage::{
     disk::{Disk, Space},
 };
 use parking_lot::Mutex;
+use tonic::Status;
 
 /// The largest reserve in bytes, without the part for leases.
 const RESERVE_MAX: u64 = 64 << 20;
@@ -21,6 +22,8 @@ const RESERVE_MAX: u64 = 64 << 20;
 const RESERVE_PART: u64 = 8;
 /// The most that a defragmentation writes between two of its checks.
 const COPY_STEP: u64 = 64 << 20;
+/// Tombstones of up to this many bytes are never refused, because deleting is how to free space.
+const SMALL_DELETE: u64 = 1 << 20;
 /// The time that the file system gets to free the reserve after a snapshot has replaced the db file.
 const FREEING_TIME: Duration = Duration::from_secs(3);
 
@@ -33,6 +36,8 @@ pub(crate) struct DiskReserve {
     taken: AtomicI64,
     /// The bytes that the tombstones of all leased keys will add to the db.
     tombstones: AtomicU64,
+    /// The bytes that tombstones may still take, including the reserve. [`u64::MAX`] if any delete fits.
+    room_for_deletes: AtomicU64,
     second_db: Mutex<SecondDb>,
 }
 
@@ -59,6 +64,7 @@ impl Default for DiskReserve {
             room: AtomicI64::new(i64::MAX),
             taken: AtomicI64::new(0),
             tombstones: AtomicU64::new(0),
+            room_for_deletes: AtomicU64::new(u64::MAX),
             second_db: Mutex::new(SecondDb::None),
         }
     }
@@ -82,6 +88,24 @@ impl DiskReserve {
             self.taken.fetch_add(bytes, Ordering::Relaxed);
         }
         is_in
+    }
+
+    /// Returns true if the db could double.
+    pub(crate) fn fits_any_delete(&self) -> bool {
+        self.room_for_deletes.load(Ordering::Relaxed) == u64::MAX
+    }
+
+    /// Accepts a delete whose tombstones take this many bytes, if the db can grow by as much.
+    pub(crate) fn reserve_tombstones(&self, bytes: u64) -> Result<(), Status> {
+        let left = |room: u64| if room == u64::MAX { Some(room) } else { room.checked_sub(bytes) };
+        let reserved = self.room_for_deletes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, left);
+        let Some(room) = reserved.err().filter(|_| bytes > SMALL_DELETE) else { return Ok(()) };
+        Err(Status::resource_exhausted(format!(
+            "forebay: the delete needs {} MiB of disk space until the next compaction, but there are only {} MiB; \
+             delete fewer keys at a time, and compact in between",
+            bytes.div_ceil(1 << 20),
+            room >> 20
+        )))
     }
 
     /// Lets a snapshot from the leader take the reserve. The member writes nothing else meanwhile, and one of its two
@@ -108,6 +132,11 @@ impl DiskReserve {
         let room = [self.db_space(db), disk.space(wal_dir).ok()].into_iter().flatten().map(room).min();
         let room = room.filter(|_| !self.is_lent()).unwrap_or(i64::MAX);
         self.room.store(room.saturating_sub(pending), Ordering::Relaxed);
+        // A quarter of the free space stays for the log, and for the pages that a compaction copies.
+        let in_use = db.size_in_use();
+        let for_deletes = db.disk_space().map(|space| space.free / 4 * 3 + db.size().saturating_sub(in_use));
+        let for_deletes = for_deletes.ok().filter(|room| *room < in_use && !self.is_lent());
+        self.room_for_deletes.store(for_deletes.unwrap_or(u64::MAX), Ordering::Relaxed);
     }
 
     /// The space of the db's disk, without that for the tombstones of leased keys. They fill free pages first.

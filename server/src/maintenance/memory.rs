@@ -21,7 +21,7 @@ use std::{
     path::Path,
     sync::{
         Arc, Weak,
-        atomic::{AtomicU8, AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering},
     },
     thread::{self, Thread},
     time::Duration,
@@ -55,6 +55,8 @@ const REFUSE_KEEP_ALIVES_PERCENT: u64 = 98;
 const RESPONSE_PERCENT: u64 = 8;
 /// The part of the limit that the tombstones of one delete may always take, because deleting is how to free memory.
 const DELETE_PERCENT: u64 = 20;
+/// The part of the limit for keys from which on a delete may have to follow a compaction.
+const KEYS_OVERFULL_PERCENT: u64 = 75;
 /// The part of the limit that the current keys and those of a snapshot may take together for a moment. With the default
 /// limit, that still fits into the container.
 const SNAPSHOT_PERCENT: u64 = 110;
@@ -102,6 +104,7 @@ pub(crate) struct MemoryLimit {
     values: AtomicU64,
     /// The part of `keys` that the lease table takes.
     leases: AtomicU64,
+    has_caught_up: AtomicBool,
 }
 
 impl MemoryLimit {
@@ -190,10 +193,26 @@ impl MemoryLimit {
         self.used.load(Ordering::Relaxed) <= self.part(EVICT_PERCENT) / 2
     }
 
-    /// Returns true if an entry must wait for unfinished compactions before it is applied. That stops raft, so most
-    /// entries wait only if the limit is exceeded.
-    pub(crate) fn delays_entry(&self, is_compaction: bool) -> bool {
-        self.unevictable() >= self.part(100) || is_compaction && self.needs_compaction()
+    /// Returns true if entries must wait for unfinished compactions before they are applied. That stops raft, so it is
+    /// only for a member that still catches up after its start.
+    pub(crate) fn delays_apply(&self) -> bool {
+        !self.has_caught_up.load(Ordering::Relaxed) && self.needs_compaction()
+    }
+
+    /// Records that the member has applied what the cluster wrote before its start.
+    pub(crate) fn set_caught_up(&self) {
+        self.has_caught_up.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns true if deletes have taken the keys beyond the size at which new data is refused.
+    pub(crate) fn is_overfull(&self) -> bool {
+        self.keys_at_most() >= self.part(KEYS_OVERFULL_PERCENT)
+    }
+
+    /// An upper bound of the memory that no eviction frees. It is not measured in a small process.
+    fn keys_at_most(&self) -> u64 {
+        let used = self.used.load(Ordering::Relaxed);
+        if used < self.part(KEYS_HIGH_PERCENT) { used } else { self.keys.load(Ordering::Relaxed) }
     }
 
     /// Returns true if a delete whose tombstones need this many bytes must wait for unfinished compactions.
@@ -202,10 +221,16 @@ impl MemoryLimit {
     }
 
     /// Fails if the tombstones of a delete need too many bytes. Nothing frees them before a compaction, and a member
-    /// whose keys do not fit can neither serve nor start.
-    pub(crate) fn check_tombstones(&self, needed: u64) -> Result<(), Status> {
-        let used = self.used.load(Ordering::Relaxed);
-        let keys = if used < self.part(KEYS_HIGH_PERCENT) { used } else { self.keys.load(Ordering::Relaxed) };
+    /// whose keys do not fit can neither serve nor start. `can_compact` is true if a compaction may make room.
+    pub(crate) fn check_tombstones(&self, needed: u64, can_compact: bool) -> Result<(), Status> {
+        let keys = self.keys_at_most();
+        // The measurement lags, so deletes of single keys stop a little before the member could not start.
+        if can_compact && needed > 0 && self.is_overfull() && keys + needed > self.part(EVICT_PERCENT - 3) {
+            return Err(Status::resource_exhausted(
+                "forebay: deletes need memory until the next compaction, and the memory limit leaves no more; compact \
+                 before you delete more keys",
+            ));
+        }
         let limit = self.part(DELETE_PERCENT).max(self.part(EVICT_PERCENT).saturating_sub(keys.max(needed)));
         if needed <= limit {
             return Ok(());

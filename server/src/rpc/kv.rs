@@ -1,10 +1,6 @@
 //! The KV service.
 
-use std::{
-    fmt::Display,
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{fmt::Display, sync::Arc, time::Instant};
 
 use forebay_edge::{
     Body, Request, Response, grpc,
@@ -15,15 +11,14 @@ use forebay_keyspace::{
     check::{self, RangeStreamError},
     cold::{ReadError, ValueError},
     eval::{self, RangeChunk, RangeChunks, RangeResult, Response as _, TxnResult},
-    mirror::Ranges,
 };
-use forebay_proto::{Error, KeyRange, NestingError, decode_txn, etcdserverpb::*, txn_operations};
+use forebay_proto::{Error, NestingError, decode_txn, etcdserverpb::*, txn_operations};
 use forebay_services::{disk_threads, range};
 use futures::stream;
 use http::request::Parts;
 use tonic::Status;
 
-use super::rights;
+use super::{delete_room, rights};
 use crate::{
     apply::{OperationCounts, Outcome, describe},
     auth::Caller,
@@ -232,7 +227,7 @@ pub(super) async fn delete_range(member: &Member, request: Request) -> Result<Re
     check::delete_range(&delete)?;
     let deadline = member.deadline(&parts.headers)?;
     let caller = member.caller(&parts, deadline).await?;
-    check_deletes(member, &caller, [&delete].into_iter(), deadline).await?;
+    delete_room::check(member, &caller, [&delete].into_iter(), deadline).await?;
     let request = InternalRaftRequest { delete_range: Some(delete), ..Default::default() };
     let Outcome::DeleteRange(result) = member.propose(&caller, request, deadline).await? else {
         unreachable!("a deletion was proposed")
@@ -256,7 +251,7 @@ pub(super) async fn txn(member: &Member, request: Request) -> Result<Response, S
         return read(member, &parts, txn, deadline).await;
     }
     let caller = member.caller(&parts, deadline).await?;
-    check_deletes(member, &caller, txn_operations(&txn).filter_map(as_delete), deadline).await?;
+    delete_room::check(member, &caller, txn_operations(&txn).filter_map(as_delete), deadline).await?;
     read_values_first(member, &caller, &txn).await?;
     let is_wrapped = member.has_older_members() && release_differences::may_diverge(&txn);
     let txn = if is_wrapped { release_differences::wrap(txn) } else { txn };
@@ -272,44 +267,6 @@ fn as_delete(request: &request_op::Request) -> Option<&DeleteRangeRequest> {
         request_op::Request::RequestDeleteRange(delete) => Some(delete),
         _ => None,
     }
-}
-
-/// The interval at which a delete checks if the compactions have finished.
-const COMPACTION_POLL: Duration = Duration::from_millis(20);
-
-/// Refuses the deletes of a request if their tombstones do not fit into memory, or waits for a compaction to free it.
-async fn check_deletes(
-    member: &Member,
-    caller: &Caller,
-    deletes: impl Iterator<Item = &DeleteRangeRequest>,
-    deadline: Deadline,
-) -> Result<(), Status> {
-    if member.memory().fits_any_delete() {
-        return Ok(());
-    }
-    // Apply refuses a caller without permission, who must not learn the size of the keys.
-    let is_allowed = |delete| member.auth().authorize(caller, |rights| rights.delete_range(delete)).is_ok();
-    let deletes = deletes.filter(|delete| !delete.range_end.is_empty() && is_allowed(delete));
-    let ranges = Ranges::new(deletes.map(|delete| KeyRange::new(delete.key.clone(), delete.range_end.clone())));
-    if ranges.iter().next().is_none() {
-        return Ok(());
-    }
-    let reader = member.reader().clone();
-    let count = move || {
-        reader.evaluate(|snapshot| Ok(ranges.iter().map(|range| eval::tombstone_memory(snapshot, &range)).sum()))
-    };
-    let needed = tokio::task::spawn_blocking(count).await.map_err(task_failed)??;
-    member.memory().check_tombstones(needed)?;
-    // A client that deletes and compacts in turns is faster than the compactions.
-    while member.memory().delays_delete(needed) && !member.0.compactions.is_empty() {
-        if deadline.left(Instant::now()) < 10 * COMPACTION_POLL {
-            return Err(Status::resource_exhausted(
-                "forebay: the delete needs the memory that a running compaction frees; try again when it has finished",
-            ));
-        }
-        tokio::time::sleep(COMPACTION_POLL).await;
-    }
-    Ok(())
 }
 
 /// Reads the cold values on which a write depends, before it is proposed.

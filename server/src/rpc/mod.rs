@@ -5,6 +5,7 @@ mod audit;
 mod auth;
 mod cluster;
 mod concurrency;
+mod delete_room;
 mod election;
 mod health;
 pub(crate) mod keep_alive;

@@ -151,6 +151,7 @@ async fn the_nospace_alarm_of_any_member_holds_for_all() {
     let index = node.status(StatusRequest {}).await.unwrap().raft_index;
     assert_eq!(refusal(node.put(put("a", "1")).await), error(Error::NoSpace));
     assert_eq!(refusal(node.grant(grant(7, 600)).await), error(Error::NoSpace));
+    assert_eq!(refusal(node.put(put("a", &"v".repeat(1_700_000))).await), error(Error::RequestTooLarge));
     assert_eq!(node.status(StatusRequest {}).await.unwrap().raft_index, index, "refused writes stay out of the log");
     // Clearing an alarm needs both its member ID and its type.
     for other in [
@@ -287,7 +288,7 @@ async fn a_defragmentation_is_given_up_before_it_fills_the_disk() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_disk_has_a_reserve_for_the_end_of_leases() {
+async fn tombstones_have_a_reserve_on_the_disk_or_their_delete_is_refused() {
     let disk = Arc::new(SmallDisk::default());
     let node = Node::on_disk(disk.clone()).await;
     node.grant(grant(7, 600)).await.unwrap();
@@ -298,6 +299,12 @@ async fn the_disk_has_a_reserve_for_the_end_of_leases() {
     node.defragment(DefragmentRequest {}).await.unwrap();
     disk.is_tight.store(true, Ordering::Relaxed);
     eventually("the alarm is raised", async || !raised(&node).await.is_empty()).await;
+    disk.is_short.store(true, Ordering::Relaxed);
+    node.defragment(DefragmentRequest {}).await.unwrap();
+    let all_keys = DeleteRangeRequest { key: zero(), range_end: zero(), prev_kv: false };
+    let (_, text) = refusal(node.delete(all_keys).await);
+    assert!(text.contains("needs 21 MiB of disk space"), "{text}");
+    disk.is_short.store(false, Ordering::Relaxed);
     node.revoke(LeaseRevokeRequest { id: 7 }).await.unwrap();
     eventually("writes resume", async || {
         node.alarm(alarm(AlarmAction::Deactivate, node.member.id(), AlarmType::Nospace)).await.unwrap();
