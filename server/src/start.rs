@@ -409,9 +409,12 @@ fn has_same_members(one: &ConfState, other: &ConfState) -> bool {
 
 /// Waits until the member has applied all entries that were committed before, and then publishes its attributes.
 async fn announce_after_replay(member: &Member) -> Result<(), StartError> {
-    member.0.raft.replayed().await;
+    let publish = async {
+        member.0.raft.replayed().await;
+        announce::publish(member).await
+    };
     tokio::select! {
-        published = announce::publish(member) => published.map_err(StartError::Publish)?,
+        published = publish => published.map_err(StartError::Publish)?,
         ended = member.ended() => return Err(StartError::Failed(ended.to_string())),
     }
     // Start this after the first cluster version was proposed, or the version would be proposed twice.
