@@ -35,12 +35,24 @@ pub fn delete_range(txn: &mut WriteTxn<'_>, request: &DeleteRangeRequest) -> Del
     DeleteRangeResult { revision: txn.revision(), deleted, prev, cold }
 }
 
-/// Returns the memory that tombstones for the keys of a range would take.
-pub fn tombstone_memory(snapshot: &Snapshot<'_>, range: &KeyRange) -> u64 {
-    let mut bytes = 0;
-    snapshot.scan(range, snapshot.revision(), &mut |version| {
-        bytes += (VERSION_OVERHEAD + version.key().len()) as u64;
-        ControlFlow::Continue(())
-    });
-    bytes
+/// The memory that the tombstones of a delete would take, in bytes.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct TombstoneMemory {
+    pub all: u64,
+    /// The part for keys that have no lease.
+    pub unleased: u64,
+}
+
+/// Returns the memory that tombstones for the keys of some ranges would take.
+pub fn tombstone_memory(snapshot: &Snapshot<'_>, ranges: impl Iterator<Item = KeyRange>) -> TombstoneMemory {
+    let mut memory = TombstoneMemory::default();
+    for range in ranges {
+        snapshot.scan(&range, snapshot.revision(), &mut |version| {
+            let bytes = (VERSION_OVERHEAD + version.key().len()) as u64;
+            memory.all += bytes;
+            memory.unleased += if version.lease() == 0 { bytes } else { 0 };
+            ControlFlow::Continue(())
+        });
+    }
+    memory
 }

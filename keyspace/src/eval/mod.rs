@@ -18,7 +18,7 @@ mod txn;
 pub(crate) use self::chunks::as_range;
 pub use self::{
     chunks::{RangeChunk, RangeChunks, ResultChunks},
-    delete::{DeleteRangeResult, delete_range, tombstone_memory},
+    delete::{DeleteRangeResult, TombstoneMemory, delete_range, tombstone_memory},
     put::{Leases, PutResult, put},
     range::{RangeResult, range},
     response::Response,

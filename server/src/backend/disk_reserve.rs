@@ -38,6 +38,8 @@ pub(crate) struct DiskReserve {
     tombstones: AtomicU64,
     /// The bytes that tombstones may still take, including the reserve. [`u64::MAX`] if any delete fits.
     room_for_deletes: AtomicU64,
+    /// The bytes of accepted tombstones since the last check.
+    deleted: AtomicU64,
     second_db: Mutex<SecondDb>,
 }
 
@@ -65,6 +67,7 @@ impl Default for DiskReserve {
             taken: AtomicI64::new(0),
             tombstones: AtomicU64::new(0),
             room_for_deletes: AtomicU64::new(u64::MAX),
+            deleted: AtomicU64::new(0),
             second_db: Mutex::new(SecondDb::None),
         }
     }
@@ -95,11 +98,19 @@ impl DiskReserve {
         self.room_for_deletes.load(Ordering::Relaxed) == u64::MAX
     }
 
+    /// Returns true if there is room for tombstones of this many bytes.
+    pub(crate) fn fits_delete(&self, bytes: u64) -> bool {
+        bytes <= SMALL_DELETE.max(self.room_for_deletes.load(Ordering::Relaxed))
+    }
+
     /// Accepts a delete whose tombstones take this many bytes, if the db can grow by as much.
     pub(crate) fn reserve_tombstones(&self, bytes: u64) -> Result<(), Status> {
         let left = |room: u64| if room == u64::MAX { Some(room) } else { room.checked_sub(bytes) };
         let reserved = self.room_for_deletes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, left);
-        let Some(room) = reserved.err().filter(|_| bytes > SMALL_DELETE) else { return Ok(()) };
+        let Some(room) = reserved.err().filter(|_| bytes > SMALL_DELETE) else {
+            self.deleted.fetch_add(bytes, Ordering::Relaxed);
+            return Ok(());
+        };
         Err(Status::resource_exhausted(format!(
             "forebay: the delete needs {} MiB of disk space until the next compaction, but there are only {} MiB; \
              delete fewer keys at a time, and compact in between",
@@ -135,7 +146,9 @@ impl DiskReserve {
         // A quarter of the free space stays for the log, and for the pages that a compaction copies.
         let in_use = db.size_in_use();
         let for_deletes = db.disk_space().map(|space| space.free / 4 * 3 + db.size().saturating_sub(in_use));
-        let for_deletes = for_deletes.ok().filter(|room| *room < in_use && !self.is_lent());
+        let deleted = self.deleted.swap(0, Ordering::Relaxed);
+        let for_deletes =
+            for_deletes.ok().map(|room| room.saturating_sub(deleted)).filter(|room| *room < in_use && !self.is_lent());
         self.room_for_deletes.store(for_deletes.unwrap_or(u64::MAX), Ordering::Relaxed);
     }
 

@@ -13,6 +13,7 @@
 //! Keys and leases always stay in memory. When they alone take too much of it, new data is refused like NOSPACE.
 
 mod allocator;
+mod delete_budget;
 mod reclaimer;
 mod system;
 
@@ -38,7 +39,10 @@ use parking_lot::Mutex;
 use tonic::Status;
 
 pub use self::allocator::AllocatorControl;
-use self::reclaimer::{KEYS_FULL_PERCENT, KEYS_HIGH_PERCENT, Reclaimer};
+use self::{
+    delete_budget::DeleteBudget,
+    reclaimer::{KEYS_FULL_PERCENT, KEYS_HIGH_PERCENT, Reclaimer},
+};
 use crate::{
     backend::{Backend, load::LoadedValues},
     lease::Lessor,
@@ -55,7 +59,8 @@ const REFUSE_KEEP_ALIVES_PERCENT: u64 = 98;
 const RESPONSE_PERCENT: u64 = 8;
 /// The part of the limit that the tombstones of one delete may always take, because deleting is how to free memory.
 const DELETE_PERCENT: u64 = 20;
-/// The part of the limit for keys from which on a delete may have to follow a compaction.
+/// The part of the limit for keys from which on deletes have a [`DeleteBudget`]. It is well below the 80 % at which a
+/// member cannot start, because the measurement lags.
 const KEYS_OVERFULL_PERCENT: u64 = 75;
 /// The part of the limit that the current keys and those of a snapshot may take together for a moment. With the default
 /// limit, that still fits into the container.
@@ -105,6 +110,7 @@ pub(crate) struct MemoryLimit {
     /// The part of `keys` that the lease table takes.
     leases: AtomicU64,
     has_caught_up: AtomicBool,
+    delete_budget: Mutex<DeleteBudget>,
 }
 
 impl MemoryLimit {
@@ -204,7 +210,7 @@ impl MemoryLimit {
         self.has_caught_up.store(true, Ordering::Relaxed);
     }
 
-    /// Returns true if deletes have taken the keys beyond the size at which new data is refused.
+    /// Returns true if keys take so much memory that deletes have a budget.
     pub(crate) fn is_overfull(&self) -> bool {
         self.keys_at_most() >= self.part(KEYS_OVERFULL_PERCENT)
     }
@@ -221,16 +227,9 @@ impl MemoryLimit {
     }
 
     /// Fails if the tombstones of a delete need too many bytes. Nothing frees them before a compaction, and a member
-    /// whose keys do not fit can neither serve nor start. `can_compact` is true if a compaction may make room.
-    pub(crate) fn check_tombstones(&self, needed: u64, can_compact: bool) -> Result<(), Status> {
+    /// whose keys do not fit can neither serve nor start.
+    pub(crate) fn check_tombstones(&self, needed: u64) -> Result<(), Status> {
         let keys = self.keys_at_most();
-        // The measurement lags, so deletes of single keys stop a little before the member could not start.
-        if can_compact && needed > 0 && self.is_overfull() && keys + needed > self.part(EVICT_PERCENT - 3) {
-            return Err(Status::resource_exhausted(
-                "forebay: deletes need memory until the next compaction, and the memory limit leaves no more; compact \
-                 before you delete more keys",
-            ));
-        }
         let limit = self.part(DELETE_PERCENT).max(self.part(EVICT_PERCENT).saturating_sub(keys.max(needed)));
         if needed <= limit {
             return Ok(());
@@ -240,6 +239,18 @@ impl MemoryLimit {
              leave; delete a tenth of the keys at a time, and compact in between",
             needed.div_ceil(1 << 20)
         )))
+    }
+
+    /// Counts an accepted delete. Fails if keys take too much memory, and earlier deletes wait for a compaction.
+    pub(crate) fn spend_on_tombstones(&self, needed: u64, compacted_revision: i64) -> Result<(), Status> {
+        let budget = if self.is_overfull() { self.part(1) / 2 } else { u64::MAX };
+        if self.delete_budget.lock().spend(needed, budget, compacted_revision) {
+            return Ok(());
+        }
+        Err(Status::resource_exhausted(
+            "forebay: deletes need memory until the next compaction, and the memory limit leaves no more; compact \
+             before you delete more keys",
+        ))
     }
 
     /// The memory that one response may take while the process uses this much.

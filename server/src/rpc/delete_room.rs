@@ -37,21 +37,19 @@ pub(super) async fn check(
         return Ok(());
     }
     let counting = reader.clone();
-    let count = move || {
-        counting.evaluate(|snapshot| Ok(ranges.iter().map(|range| eval::tombstone_memory(snapshot, &range)).sum()))
-    };
+    let count = move || counting.evaluate(|snapshot| Ok(eval::tombstone_memory(snapshot, ranges.iter())));
     let needed = tokio::task::spawn_blocking(count).await.map_err(task_failed)??;
-    // A compaction keeps the tombstones of its own revision, so two deletes must be possible after each.
-    let can_compact = reader.revision() > reader.compacted_revision() + 1;
-    memory.check_tombstones(needed, can_compact)?;
+    // The memory for the tombstones of leased keys is reserved already.
+    memory.check_tombstones(needed.unleased)?;
     // A client that deletes and compacts in turns is faster than the compactions.
-    while memory.delays_delete(needed) && !member.0.compactions.is_empty() {
+    while (memory.delays_delete(needed.all) || !reserve.fits_delete(needed.all)) && !member.0.compactions.is_empty() {
         if deadline.left(Instant::now()) < 10 * COMPACTION_POLL {
             return Err(Status::resource_exhausted(
-                "forebay: the delete needs the memory that a running compaction frees; try again when it has finished",
+                "forebay: the delete needs the room that a running compaction frees; try again when it has finished",
             ));
         }
         tokio::time::sleep(COMPACTION_POLL).await;
     }
-    reserve.reserve_tombstones(needed)
+    reserve.reserve_tombstones(needed.all)?;
+    memory.spend_on_tombstones(needed.unleased, reader.compacted_revision())
 }
