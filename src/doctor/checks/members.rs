@@ -271,7 +271,10 @@ pub(super) fn versions(facts: &Facts) -> Finding {
         if let Some(fault) = releases::urgent_fault(release) {
             return warn(
                 "versions",
-                format!("{version} {}; upgrade to the newest patch release, members one by one", fault.what),
+                format!(
+                    "{version} can corrupt data: it {}; upgrade to the newest patch release, members one by one",
+                    fault.what
+                ),
                 ctl(facts, "endpoint status -w table"),
             );
         }

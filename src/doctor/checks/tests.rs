@@ -480,7 +480,7 @@ fn old_and_mixed_versions_are_found() {
     assert_eq!(verdict("versions", version("3.5.5")), CheckStatus::Warn);
     assert_eq!(verdict("versions", version("3.5.6")), CheckStatus::Pass);
     let old = found("versions", version("3.4.21"));
-    assert!(old.verdict == CheckStatus::Warn && old.evidence.starts_with("3.4.21 uses stale permissions"), "{old:?}");
+    assert!(old.verdict == CheckStatus::Warn && old.evidence.contains("it uses stale permissions"), "{old:?}");
     assert_eq!(verdict("versions", version("3.4.23")), CheckStatus::Pass);
     assert_eq!(
         found("versions", version("3.5.9")).evidence,
