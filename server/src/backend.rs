@@ -9,6 +9,7 @@ pub(crate) mod files;
 pub(crate) mod load;
 mod ops;
 pub(crate) mod state;
+mod tombstone_space;
 
 use std::{
     cell::Cell,

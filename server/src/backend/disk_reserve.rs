@@ -14,7 +14,8 @@ use forebay_storage::{
     disk::{Disk, Space},
 };
 use parking_lot::Mutex;
-use tonic::Status;
+
+use super::tombstone_space::TombstoneSpace;
 
 /// The largest reserve in bytes, without the part for leases.
 const RESERVE_MAX: u64 = 64 << 20;
@@ -22,8 +23,6 @@ const RESERVE_MAX: u64 = 64 << 20;
 const RESERVE_PART: u64 = 8;
 /// The most that a defragmentation writes between two of its checks.
 const COPY_STEP: u64 = 64 << 20;
-/// Tombstones of up to this many bytes are never refused, because deleting is how to free space.
-const SMALL_DELETE: u64 = 1 << 20;
 /// The time that the file system gets to free the reserve after a snapshot has replaced the db file.
 const FREEING_TIME: Duration = Duration::from_secs(3);
 
@@ -36,10 +35,7 @@ pub(crate) struct DiskReserve {
     taken: AtomicI64,
     /// The bytes that the tombstones of all leased keys will add to the db.
     tombstones: AtomicU64,
-    /// The bytes that tombstones may still take, including the reserve. [`u64::MAX`] if any delete fits.
-    room_for_deletes: AtomicU64,
-    /// The bytes of accepted tombstones since the last check.
-    deleted: AtomicU64,
+    pub(crate) deletes: TombstoneSpace,
     second_db: Mutex<SecondDb>,
 }
 
@@ -66,8 +62,7 @@ impl Default for DiskReserve {
             room: AtomicI64::new(i64::MAX),
             taken: AtomicI64::new(0),
             tombstones: AtomicU64::new(0),
-            room_for_deletes: AtomicU64::new(u64::MAX),
-            deleted: AtomicU64::new(0),
+            deletes: TombstoneSpace::default(),
             second_db: Mutex::new(SecondDb::None),
         }
     }
@@ -93,32 +88,6 @@ impl DiskReserve {
         is_in
     }
 
-    /// Returns true if the db could double.
-    pub(crate) fn fits_any_delete(&self) -> bool {
-        self.room_for_deletes.load(Ordering::Relaxed) == u64::MAX
-    }
-
-    /// Returns true if there is room for tombstones of this many bytes.
-    pub(crate) fn fits_delete(&self, bytes: u64) -> bool {
-        bytes <= SMALL_DELETE.max(self.room_for_deletes.load(Ordering::Relaxed))
-    }
-
-    /// Accepts a delete whose tombstones take this many bytes, if the db can grow by as much.
-    pub(crate) fn reserve_tombstones(&self, bytes: u64) -> Result<(), Status> {
-        let left = |room: u64| if room == u64::MAX { Some(room) } else { room.checked_sub(bytes) };
-        let reserved = self.room_for_deletes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, left);
-        let Some(room) = reserved.err().filter(|_| bytes > SMALL_DELETE) else {
-            self.deleted.fetch_add(bytes, Ordering::Relaxed);
-            return Ok(());
-        };
-        Err(Status::resource_exhausted(format!(
-            "forebay: the delete needs {} MiB of disk space until the next compaction, but there are only {} MiB; \
-             delete fewer keys at a time, and compact in between",
-            bytes.div_ceil(1 << 20),
-            room >> 20
-        )))
-    }
-
     /// Lets a snapshot from the leader take the reserve. The member writes nothing else meanwhile, and one of its two
     /// db files is deleted afterwards. An alarm would outlast that, and make the whole cluster read-only.
     pub(crate) fn lend_to_snapshot(&self) -> SnapshotLoan<'_> {
@@ -140,23 +109,23 @@ impl DiskReserve {
         // Recently accepted writes are in the log, but may not be in the db file yet.
         let pending = self.taken.swap(0, Ordering::Relaxed);
         // If the free space is unknown, writes are accepted until one fails.
-        let room = [self.db_space(db), disk.space(wal_dir).ok()].into_iter().flatten().map(room).min();
-        let room = room.filter(|_| !self.is_lent()).unwrap_or(i64::MAX);
+        let [of_db, of_wal] = if self.is_lent() { [None; 2] } else { [db.disk_space().ok(), disk.space(wal_dir).ok()] };
+        let spaces = [of_db.map(|space| self.without_tombstones(space, db)), of_wal];
+        let room = spaces.into_iter().flatten().map(room).min().unwrap_or(i64::MAX);
         self.room.store(room.saturating_sub(pending), Ordering::Relaxed);
-        // A quarter of the free space stays for the log, and for the pages that a compaction copies.
-        let in_use = db.size_in_use();
-        let for_deletes = db.disk_space().map(|space| space.free / 4 * 3 + db.size().saturating_sub(in_use));
-        let deleted = self.deleted.swap(0, Ordering::Relaxed);
-        let for_deletes =
-            for_deletes.ok().map(|room| room.saturating_sub(deleted)).filter(|room| *room < in_use && !self.is_lent());
-        self.room_for_deletes.store(for_deletes.unwrap_or(u64::MAX), Ordering::Relaxed);
+        self.deletes.measure(db, of_db.map(|space| space.free));
     }
 
-    /// The space of the db's disk, without that for the tombstones of leased keys. They fill free pages first.
+    /// The space of the db's disk, without that for the tombstones of leased keys.
     pub(crate) fn db_space(&self, db: &Db) -> Option<Space> {
+        db.disk_space().ok().map(|space| self.without_tombstones(space, db))
+    }
+
+    fn without_tombstones(&self, space: Space, db: &Db) -> Space {
+        // Tombstones fill the free pages of the db first.
         let free_pages = db.size().saturating_sub(db.size_in_use());
         let owed = self.tombstones.load(Ordering::Relaxed).saturating_sub(free_pages);
-        db.disk_space().ok().map(|space| Space { free: space.free.saturating_sub(owed), ..space })
+        Space { free: space.free.saturating_sub(owed), ..space }
     }
 
     /// Returns a check that stops a copy of the db file before it takes the reserve, and so makes the cluster

@@ -13,7 +13,7 @@
 //! Keys and leases always stay in memory. When they alone take too much of it, new data is refused like NOSPACE.
 
 mod allocator;
-mod delete_budget;
+mod deletes;
 mod reclaimer;
 mod system;
 
@@ -36,11 +36,10 @@ use forebay_keyspace::{
 };
 use forebay_proto::Error;
 use parking_lot::Mutex;
-use tonic::Status;
 
 pub use self::allocator::AllocatorControl;
 use self::{
-    delete_budget::DeleteBudget,
+    deletes::DeleteBudget,
     reclaimer::{KEYS_FULL_PERCENT, KEYS_HIGH_PERCENT, Reclaimer},
 };
 use crate::{
@@ -57,11 +56,6 @@ const REFUSE_PERCENT: u64 = 96;
 const REFUSE_KEEP_ALIVES_PERCENT: u64 = 98;
 /// The part of the limit that one response may take even if all other memory is in use. Evictions make up for it.
 const RESPONSE_PERCENT: u64 = 8;
-/// The part of the limit that the tombstones of one delete may always take, because deleting is how to free memory.
-const DELETE_PERCENT: u64 = 20;
-/// The part of the limit for keys from which on deletes have a [`DeleteBudget`]. It is well below the 80 % at which a
-/// member cannot start, because the measurement lags.
-const KEYS_OVERFULL_PERCENT: u64 = 75;
 /// The part of the limit that the current keys and those of a snapshot may take together for a moment. With the default
 /// limit, that still fits into the container.
 const SNAPSHOT_PERCENT: u64 = 110;
@@ -194,11 +188,6 @@ impl MemoryLimit {
         if needed <= limit { Ok(()) } else { Err(ValueError::NoMemory { needed, limit }) }
     }
 
-    /// Returns true if the process is so small that it could double.
-    pub(crate) fn fits_any_delete(&self) -> bool {
-        self.used.load(Ordering::Relaxed) <= self.part(EVICT_PERCENT) / 2
-    }
-
     /// Returns true if entries must wait for unfinished compactions before they are applied. That stops raft, so it is
     /// only for a member that still catches up after its start.
     pub(crate) fn delays_apply(&self) -> bool {
@@ -208,49 +197,6 @@ impl MemoryLimit {
     /// Records that the member has applied what the cluster wrote before its start.
     pub(crate) fn set_caught_up(&self) {
         self.has_caught_up.store(true, Ordering::Relaxed);
-    }
-
-    /// Returns true if keys take so much memory that deletes have a budget.
-    pub(crate) fn is_overfull(&self) -> bool {
-        self.keys_at_most() >= self.part(KEYS_OVERFULL_PERCENT)
-    }
-
-    /// An upper bound of the memory that no eviction frees. It is not measured in a small process.
-    fn keys_at_most(&self) -> u64 {
-        let used = self.used.load(Ordering::Relaxed);
-        if used < self.part(KEYS_HIGH_PERCENT) { used } else { self.keys.load(Ordering::Relaxed) }
-    }
-
-    /// Returns true if a delete whose tombstones need this many bytes must wait for unfinished compactions.
-    pub(crate) fn delays_delete(&self, needed: u64) -> bool {
-        needed >= self.part(1) && self.needs_compaction()
-    }
-
-    /// Fails if the tombstones of a delete need too many bytes. Nothing frees them before a compaction, and a member
-    /// whose keys do not fit can neither serve nor start.
-    pub(crate) fn check_tombstones(&self, needed: u64) -> Result<(), Status> {
-        let keys = self.keys_at_most();
-        let limit = self.part(DELETE_PERCENT).max(self.part(EVICT_PERCENT).saturating_sub(keys.max(needed)));
-        if needed <= limit {
-            return Ok(());
-        }
-        Err(Status::resource_exhausted(format!(
-            "forebay: the delete needs {} MiB of memory until the next compaction, which the memory limit does not \
-             leave; delete a tenth of the keys at a time, and compact in between",
-            needed.div_ceil(1 << 20)
-        )))
-    }
-
-    /// Counts an accepted delete. Fails if keys take too much memory, and earlier deletes wait for a compaction.
-    pub(crate) fn spend_on_tombstones(&self, needed: u64, compacted_revision: i64) -> Result<(), Status> {
-        let budget = if self.is_overfull() { self.part(1) / 2 } else { u64::MAX };
-        if self.delete_budget.lock().spend(needed, budget, compacted_revision) {
-            return Ok(());
-        }
-        Err(Status::resource_exhausted(
-            "forebay: deletes need memory until the next compaction, and the memory limit leaves no more; compact \
-             before you delete more keys",
-        ))
     }
 
     /// The memory that one response may take while the process uses this much.

@@ -24,8 +24,8 @@ pub(super) async fn check(
     deletes: impl Iterator<Item = &DeleteRangeRequest>,
     deadline: Deadline,
 ) -> Result<(), Status> {
-    let (memory, reserve, reader) = (member.memory(), &member.0.backend.reserve, member.reader());
-    if memory.fits_any_delete() && reserve.fits_any_delete() {
+    let (memory, disk, reader) = (member.memory(), &member.0.backend.reserve.deletes, member.reader());
+    if memory.fits_any_delete() && disk.fits_any_delete() {
         return Ok(());
     }
     // Apply refuses a caller without permission, who must not learn the size of the keys.
@@ -42,7 +42,7 @@ pub(super) async fn check(
     // The memory for the tombstones of leased keys is reserved already.
     memory.check_tombstones(needed.unleased)?;
     // A client that deletes and compacts in turns is faster than the compactions.
-    while (memory.delays_delete(needed.all) || !reserve.fits_delete(needed.all)) && !member.0.compactions.is_empty() {
+    while (memory.delays_delete(needed.all) || !disk.fits(needed.all)) && !member.0.compactions.is_empty() {
         if deadline.left(Instant::now()) < 10 * COMPACTION_POLL {
             return Err(Status::resource_exhausted(
                 "forebay: the delete needs the room that a running compaction frees; try again when it has finished",
@@ -50,6 +50,6 @@ pub(super) async fn check(
         }
         tokio::time::sleep(COMPACTION_POLL).await;
     }
-    reserve.reserve_tombstones(needed.all)?;
+    disk.reserve(needed.all)?;
     memory.spend_on_tombstones(needed.unleased, reader.compacted_revision())
 }

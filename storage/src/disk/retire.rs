@@ -24,9 +24,12 @@ const FREE_MIN: u64 = 512 << 20;
 /// Starts a thread that empties a deleted file. Returns `None` for a small file, on a disk that needs the space at once,
 /// and for a file that is still in use: under another name, or by a program that copies it.
 pub(super) fn free_gradually(file: &File) -> io::Result<Option<JoinHandle<io::Result<()>>>> {
+    free_on_disk_with(file, rustix::fs::fstatvfs(file).map_or(u64::MAX, |disk| disk.f_bavail * disk.f_frsize))
+}
+
+fn free_on_disk_with(file: &File, free_bytes: u64) -> io::Result<Option<JoinHandle<io::Result<()>>>> {
     let metadata = file.metadata()?;
-    let is_short = rustix::fs::fstatvfs(file).is_ok_and(|disk| disk.f_bavail * disk.f_frsize < FREE_MIN);
-    if is_short || metadata.len() <= STEP || metadata.nlink() > 0 || !is_only_user(file) {
+    if free_bytes < FREE_MIN || metadata.len() <= STEP || metadata.nlink() > 0 || !is_only_user(file) {
         return Ok(None);
     }
     let (file, mut len) = (file.try_clone()?, metadata.len());
@@ -65,7 +68,7 @@ mod tests {
         let file = File::create(&path).unwrap();
         file.set_len(3 * STEP + 1).unwrap();
         let len_afterwards = || {
-            if let Some(thread) = free_gradually(&file).unwrap() {
+            if let Some(thread) = free_on_disk_with(&file, FREE_MIN).unwrap() {
                 thread.join().unwrap().unwrap();
             }
             file.metadata().unwrap().len()
@@ -75,6 +78,7 @@ mod tests {
         fs::remove_file(&path).unwrap();
         assert_eq!(len_afterwards(), 3 * STEP + 1, "it is open elsewhere");
         drop(copying);
+        assert!(free_on_disk_with(&file, FREE_MIN - 1).unwrap().is_none(), "the disk needs the space at once");
         assert_eq!(len_afterwards(), 0);
     }
 }

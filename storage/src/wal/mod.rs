@@ -217,9 +217,12 @@ impl Wal {
 
     /// The index of a snapshot that would free space on a nearly full disk, or 0 if none is needed.
     pub fn snapshot_needed_at(&self) -> u64 {
+        if !self.is_space_short {
+            return 0;
+        }
         // The names may go backwards after a new leader has replaced entries.
         let highest = self.retained.iter().map(|segment| segment.name.index.max(self.tail.name.index)).max();
-        highest.filter(|_| self.is_space_short).map_or(0, |index| index + 1)
+        highest.map_or(0, |index| index + 1)
     }
 
     /// Removes the oldest released segments beyond [`Options::segments_max`], or all of them on a nearly full disk.

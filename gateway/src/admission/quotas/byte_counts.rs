@@ -68,14 +68,18 @@ impl ByteCounts {
     pub(super) fn can_count(&self, quota: &Quota) -> bool {
         match self.mirror() {
             Some(mirror) => mirror.reader().ranges().covers(&prefix::range(&quota.prefix)),
-            None => self.mirror_view.get().is_some_and(MirrorView::expects_a_mirror),
+            None => self.expects_a_mirror(),
         }
+    }
+
+    fn expects_a_mirror(&self) -> bool {
+        self.mirror_view.get().is_some_and(MirrorView::expects_a_mirror)
     }
 
     /// The usage of the fullest budgets, for the operator.
     pub(in crate::admission) fn usage(&self) -> Vec<BudgetUsage> {
         // The counts of a mirror that was given up are outdated.
-        if self.mirror().is_none() && !self.mirror_view.get().is_some_and(MirrorView::expects_a_mirror) {
+        if self.mirror().is_none() && !self.expects_a_mirror() {
             return Vec::new();
         }
         [&self.enforced, &self.shadowed].into_iter().flat_map(|counted| counted.lock().usage()).collect()

@@ -47,6 +47,7 @@ struct RecordedCalls {
     /// While true, `apply` does not return.
     held: bool,
     fails: bool,
+    is_out_of_memory: bool,
 }
 
 impl SharedCalls {
@@ -126,6 +127,10 @@ impl StateMachine for Recorder {
 
     fn durable_index(&self) -> u64 {
         self.seen.durable.load(Ordering::Relaxed)
+    }
+
+    fn is_out_of_memory(&self) -> bool {
+        self.seen.state.lock().unwrap().is_out_of_memory
     }
 
     fn membership(&self) -> Membership {
@@ -410,6 +415,27 @@ fn a_nearly_full_disk_gets_a_snapshot_for_each_segment() {
     let config = fixture.config.clone();
     fixture.stop();
     assert!(OpenedLog::open(config, &locked(&disk), None).unwrap().snapshot_index() > 0);
+}
+
+#[test]
+fn an_idle_member_without_memory_shrinks_its_log() {
+    let fixture = start(&disk(), RaftConfig { catchup_bytes_max: 128 << 10, ..config() }, AppliedPosition::default());
+    let values: Vec<Bytes> = (0..64).map(|byte| Bytes::from(vec![byte; 1 << 10])).collect();
+    for (id, data) in (0..).zip(values.iter().cloned()) {
+        fixture.handle().propose(Proposal { id, data, term: None }).unwrap();
+    }
+    fixture.wait_for_values(values.len());
+    fixture.seen.change(|state| state.applies.clear());
+    let in_log = || values.iter().filter(|value| !value.is_unique()).count();
+    assert_eq!(in_log(), 64);
+    fixture.seen.change(|state| state.is_out_of_memory = true);
+    let deadline = std::time::Instant::now() + Duration::from_secs(20);
+    while in_log() > 16 {
+        assert!(std::time::Instant::now() < deadline, "the log keeps {} entries", in_log());
+        std::thread::sleep(Duration::from_millis(1));
+    }
+    assert!(in_log() >= 8, "followers that lag a little still need no snapshot");
+    fixture.stop();
 }
 
 #[test]

@@ -1,0 +1,106 @@
+//! Limits the deletes of a member whose keys fill its memory. A delete adds tombstones, which only a compaction frees.
+
+use std::sync::atomic::Ordering;
+
+use tonic::Status;
+
+use super::{EVICT_PERCENT, MemoryLimit, reclaimer::KEYS_HIGH_PERCENT};
+
+/// The part of the limit that the tombstones of one delete may always take, because deleting is how to free memory.
+const DELETE_PERCENT: u64 = 20;
+/// The part of the limit for keys from which on deletes have a [`DeleteBudget`]. It is well below the 80 % at which a
+/// member cannot start, because the measurement lags.
+const KEYS_OVERFULL_PERCENT: u64 = 75;
+/// A delete whose tombstones take more bytes is large.
+const SMALL_BYTES_MAX: u64 = 64 << 10;
+
+impl MemoryLimit {
+    /// Returns true if the process is so small that it could double.
+    pub(crate) fn fits_any_delete(&self) -> bool {
+        self.used.load(Ordering::Relaxed) <= self.part(EVICT_PERCENT) / 2
+    }
+
+    /// Returns true if keys take so much memory that deletes have a budget.
+    pub(crate) fn is_overfull(&self) -> bool {
+        self.keys_at_most() >= self.part(KEYS_OVERFULL_PERCENT)
+    }
+
+    /// An upper bound of the memory that no eviction frees. It is not measured in a small process.
+    fn keys_at_most(&self) -> u64 {
+        let used = self.used.load(Ordering::Relaxed);
+        if used < self.part(KEYS_HIGH_PERCENT) { used } else { self.keys.load(Ordering::Relaxed) }
+    }
+
+    /// Returns true if a delete whose tombstones need this many bytes must wait for unfinished compactions.
+    pub(crate) fn delays_delete(&self, needed: u64) -> bool {
+        needed >= self.part(1) && self.needs_compaction()
+    }
+
+    /// Fails if the tombstones of a delete need too many bytes. Nothing frees them before a compaction, and a member
+    /// whose keys do not fit can neither serve nor start.
+    pub(crate) fn check_tombstones(&self, needed: u64) -> Result<(), Status> {
+        let keys = self.keys_at_most();
+        let limit = self.part(DELETE_PERCENT).max(self.part(EVICT_PERCENT).saturating_sub(keys.max(needed)));
+        if needed <= limit {
+            return Ok(());
+        }
+        Err(Status::resource_exhausted(format!(
+            "forebay: the delete needs {} MiB of memory until the next compaction, which the memory limit does not \
+             leave; delete a tenth of the keys at a time, and compact in between",
+            needed.div_ceil(1 << 20)
+        )))
+    }
+
+    /// Counts an accepted delete. Fails if keys take too much memory, and earlier deletes wait for a compaction.
+    pub(crate) fn spend_on_tombstones(&self, needed: u64, compacted_revision: i64) -> Result<(), Status> {
+        let budget = if self.is_overfull() { self.part(1) / 2 } else { u64::MAX };
+        if self.delete_budget.lock().spend(needed, budget, compacted_revision) {
+            return Ok(());
+        }
+        Err(Status::resource_exhausted(
+            "forebay: deletes need memory until the next compaction, and the memory limit leaves no more; compact \
+             before you delete more keys",
+        ))
+    }
+}
+
+/// The bytes for tombstones since the last compaction.
+///
+/// Each compaction allows some deletes again, even if it frees nothing, because deleting is the only way out. Small and
+/// large deletes have a budget each. So clients cannot use up what the operator needs, and a large delete can still be
+/// followed by the small one that lets a compaction remove it.
+#[derive(Debug, Default)]
+pub(super) struct DeleteBudget {
+    compacted_revision: i64,
+    small: u64,
+    large: u64,
+}
+
+impl DeleteBudget {
+    /// Counts a delete, unless earlier ones of its size have taken `budget` bytes. Returns true if it was counted.
+    fn spend(&mut self, bytes: u64, budget: u64, compacted_revision: i64) -> bool {
+        if compacted_revision > self.compacted_revision {
+            *self = DeleteBudget { compacted_revision, ..DeleteBudget::default() };
+        }
+        let spent = if bytes <= SMALL_BYTES_MAX { &mut self.small } else { &mut self.large };
+        let is_allowed = bytes == 0 || *spent < budget;
+        if is_allowed {
+            *spent += bytes;
+        }
+        is_allowed
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_compaction_allows_small_and_large_deletes_again() {
+        let mut budget = DeleteBudget::default();
+        for compacted_revision in [0, 7] {
+            let spent = [600, 600, 600, 0, 1 << 20, 1 << 20].map(|bytes| budget.spend(bytes, 1000, compacted_revision));
+            assert_eq!(spent, [true, true, false, true, true, false]);
+        }
+    }
+}
