@@ -8,7 +8,7 @@ use crate::etcdserverpb::WatchCreateRequest;
 ///
 /// Authorisation, evaluation and watches all use this type, so that they treat a pair in the same way. (In etcd,
 /// decoding a pair in two places caused GHSA-xg4h-6gfc-h4m8.)
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum KeyRange {
     /// A single key.
     Key(Bytes),
@@ -48,6 +48,23 @@ impl KeyRange {
     /// The range of all keys.
     pub fn all() -> KeyRange {
         KeyRange::From(Bytes::new())
+    }
+
+    /// The smallest range that contains all of these, or `None` if there are none. An empty range stands for its first
+    /// key, as it does in a check of permissions.
+    pub fn spanning<'r>(ranges: impl Iterator<Item = &'r KeyRange> + Clone) -> Option<KeyRange> {
+        let start = Bytes::copy_from_slice(ranges.clone().map(KeyRange::start).min()?);
+        // The greatest bound, and whether it belongs to its range.
+        let mut last = (&start[..], true);
+        for range in ranges {
+            last = match range {
+                KeyRange::From(_) => return Some(KeyRange::From(start)),
+                KeyRange::Range(_, end) if !range.is_empty() => last.max((end, false)),
+                _ => last.max((range.start(), true)),
+            };
+        }
+        let end = if last.1 { key_after(last.0) } else { Bytes::copy_from_slice(last.0) };
+        Some(KeyRange::Range(start, end))
     }
 
     /// Returns the pair that [`KeyRange::new`] decodes to this range.
@@ -117,6 +134,16 @@ mod tests {
 
     fn pair(key: &'static [u8], end: &'static [u8]) -> KeyRange {
         KeyRange::new(Bytes::from_static(key), Bytes::from_static(end))
+    }
+
+    #[test]
+    fn a_spanning_range_reaches_from_the_first_key_to_the_last() {
+        let spanning = |ranges: &[KeyRange]| KeyRange::spanning(ranges.iter());
+        assert_eq!(spanning(&[]), None);
+        assert_eq!(spanning(&[pair(b"c", b""), pair(b"a", b"d")]), Some(pair(b"a", b"d")));
+        assert_eq!(spanning(&[pair(b"d", b""), pair(b"a", b"d")]), Some(pair(b"a", b"d\0")));
+        assert_eq!(spanning(&[pair(b"b", b"c"), pair(b"x", b"a")]), Some(pair(b"b", b"x\0")));
+        assert_eq!(spanning(&[pair(b"c", b"\0"), pair(b"b", b""), pair(b"z", b"")]), Some(pair(b"b", b"\0")));
     }
 
     #[test]

@@ -151,8 +151,8 @@ impl QuorumReadBatcher {
     }
 
     /// Like [`QuorumReadBatcher::authorize`], for the permission of an open watch.
-    pub(crate) async fn recheck(&self, identity: &CallerIdentity, read_check: &ReadCheck) -> Result<i64, Status> {
-        self.join_round(BatchKey::of(RoundKind::Recheck, identity, true, read_check), read_check).await
+    pub(crate) async fn recheck(&self, identity: &CallerIdentity, read_check: ReadCheck) -> Result<i64, Status> {
+        self.join_round(BatchKey::of(RoundKind::Recheck, identity, true, &read_check), &read_check).await
     }
 
     async fn join_round(&self, batch_key: BatchKey, read_check: &ReadCheck) -> Result<i64, Status> {

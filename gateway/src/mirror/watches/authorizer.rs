@@ -2,7 +2,8 @@
 //!
 //! etcd checks permissions only when a watch is created. A stream that the mirror serves would therefore stay open
 //! after the upstream has revoked its client's rights. So the gateway asks the upstream twice a second with the
-//! client's own token, in rounds like those of reads. One request covers 128 ranges of a token's streams.
+//! client's own token, in rounds like those of reads. One request covers 128 ranges of a token's streams, and many more
+//! if the user may also read the keys between them.
 //!
 //! If the upstream refuses, all streams of that token end. Their clients reconnect, and each of their watches is then
 //! checked on its own.
@@ -11,7 +12,7 @@
 //! clients need no further checks. An expired token cannot be checked; its streams stay open until such a change.
 
 use std::{
-    collections::{HashMap, HashSet},
+    collections::{BTreeMap, HashMap, HashSet},
     sync::Arc,
     time::Duration,
 };
@@ -27,6 +28,7 @@ use tokio::{
     sync::watch,
     time::{self, Instant, MissedTickBehavior},
 };
+use tonic::Status;
 
 use crate::{
     mirror::{
@@ -42,14 +44,16 @@ use crate::{
 const INTERVAL: Duration = Duration::from_millis(500);
 /// How long a heartbeat shows that users and roles are unchanged: a little longer than until the next one.
 const HEARTBEAT_VALIDITY: Duration = HEARTBEAT.saturating_add(Duration::from_millis(100));
+/// The most ranges that are checked at once: as many as the rounds that begin together can take.
+const CHECKED_TOGETHER_MAX: usize = 2048;
 
 /// The permissions on which open streams depend, grouped by identity.
 #[derive(Default)]
 pub(crate) struct WatchAuthorizer(Mutex<HashMap<CallerIdentity, AuthorizedStreams>>);
 
 struct AuthorizedStreams {
-    /// The watched ranges, each with its number of watchers.
-    ranges: HashMap<KeyRange, usize>,
+    /// The watched ranges, each with its number of watchers. They are sorted, so that neighbours can share a check.
+    ranges: BTreeMap<KeyRange, usize>,
     /// True if an anonymous caller was allowed to watch because auth is disabled. This must then be checked again.
     relies_on_disabled_auth: bool,
     /// The revision of users and roles at which the upstream allowed all of this, if it was known.
@@ -76,7 +80,7 @@ impl WatchAuthorizer {
     ) -> (StreamAuthorization, watch::Receiver<()>) {
         let mut all = self.0.lock();
         let new = || AuthorizedStreams {
-            ranges: HashMap::new(),
+            ranges: BTreeMap::new(),
             relies_on_disabled_auth: false,
             accepted_at: None,
             is_expired: false,
@@ -134,16 +138,16 @@ impl WatchAuthorizer {
         // The upstream would refuse a JWT of an earlier revision, so asking it would only take time.
         let mut is_denied = accepted_at.zip(before).is_some_and(|(accepted_at, now)| accepted_at < now);
         let checks = if is_denied { Vec::new() } else { checks };
-        let results = join_all(checks.iter().map(|check| state.quorum_reads.recheck(&identity, check))).await;
+        let failures = failures(&checks, |check| state.quorum_reads.recheck(&identity, check)).await;
         let mut all = self.0.lock();
         let Some(rights) = all.get_mut(&identity) else { return identity };
-        if rights.accepted_at.is_none() && !results.is_empty() && results.iter().all(Result::is_ok) {
+        if rights.accepted_at.is_none() && !checks.is_empty() && failures.is_empty() {
             // A member that lags may still accept a token of an older revision.
             rights.accepted_at = before.filter(|_| before == identity.auth_revision());
         }
         // If the upstream does not respond, streams stay open.
-        for status in results.into_iter().filter_map(Result::err) {
-            match FeedError::from(status) {
+        for failure in failures {
+            match failure {
                 FeedError::Unauthorised(status) if Error::InvalidAuthToken.matches(&status) => {
                     rights.is_expired = true;
                 }
@@ -160,6 +164,32 @@ impl WatchAuthorizer {
         }
         identity
     }
+}
+
+/// Makes the checks with `recheck`, until the upstream refuses the token or a range. Returns the errors.
+///
+/// Many ranges are first checked as one that spans them. If that fails, each half is checked on its own.
+async fn failures<F>(checks: &[ReadCheck], recheck: impl Fn(ReadCheck) -> F) -> Vec<FeedError>
+where
+    F: Future<Output = Result<i64, Status>>,
+{
+    let (mut parts, mut failures) = (vec![checks], Vec::new());
+    while let Some(part) = parts.pop() {
+        if part.len() > CHECKED_TOGETHER_MAX {
+            let range = KeyRange::spanning(part.iter().filter_map(|check| check.range.as_ref()));
+            if recheck(ReadCheck { range, revision: 0 }).await.is_err() {
+                parts.extend(<[_; 2]>::from(part.split_at(part.len() / 2)));
+            }
+            continue;
+        }
+        let results = join_all(part.iter().cloned().map(&recheck)).await;
+        let checked = failures.len();
+        failures.extend(results.into_iter().filter_map(Result::err).map(FeedError::from));
+        if failures[checked..].iter().any(|failure| matches!(failure, FeedError::Unauthorised(_))) {
+            break;
+        }
+    }
+    failures
 }
 
 /// The revision of users and roles if a recent heartbeat has confirmed it, and the time until which that holds.
@@ -239,6 +269,39 @@ impl Drop for StreamAuthorization {
         rights.streams -= 1;
         if rights.streams == 0 {
             all.remove(&self.identity);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use super::*;
+
+    /// Checks 100,000 keys under each of `a/` and `c/` for a user who may read these ranges. Returns whether the user
+    /// was refused, and the number of checked ranges.
+    async fn check_for(readable: &[(&str, &str)]) -> (bool, usize) {
+        let keys = ["a", "c"].into_iter().flat_map(|folder| (0..100_000).map(move |n| format!("{folder}/{n:06}")));
+        let checks: Vec<_> =
+            keys.map(|key| ReadCheck { range: Some(KeyRange::Key(key.into())), revision: 0 }).collect();
+        let checked = Cell::new(0);
+        let recheck = |check: ReadCheck| {
+            checked.set(checked.get() + 1);
+            let range = check.range.unwrap();
+            let covers = |(from, to): &(&str, &str)| from.as_bytes() <= range.start() && range.is_past(to.as_bytes());
+            std::future::ready(if readable.iter().any(covers) { Ok(1) } else { Err(Error::PermissionDenied.into()) })
+        };
+        (!failures(&checks, recheck).await.is_empty(), checked.get())
+    }
+
+    #[tokio::test]
+    async fn b33_the_ranges_of_many_watchers_need_few_checks() {
+        assert_eq!(check_for(&[("a", "d")]).await, (false, 1));
+        assert_eq!(check_for(&[("a", "b"), ("c", "d")]).await, (false, 3));
+        for readable in [&[][..], &[("a", "b")], &[("c", "d")], &[("a", "c/031337"), ("c/031338", "d")]] {
+            let (is_refused, checked) = check_for(readable).await;
+            assert!(is_refused && checked <= CHECKED_TOGETHER_MAX + 20, "{readable:?}: {checked}");
         }
     }
 }
