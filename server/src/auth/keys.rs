@@ -52,12 +52,22 @@ impl KeySet {
         self.spans.insert(from, span);
     }
 
+    /// Adds the keys between neighbouring ranges wherever the resulting range `is_allowed`. That takes less memory.
+    pub fn close_gaps(&mut self, is_allowed: impl Fn(&KeyRange) -> bool) {
+        self.spans.dedup_by(|next, span| {
+            let joined = KeySpan { start: span.start.clone(), end: next.end.clone() };
+            let is_joined = is_allowed(&joined.range());
+            if is_joined {
+                *span = joined;
+            }
+            is_joined
+        });
+        self.memory = self.spans.iter().map(KeySpan::memory).sum();
+    }
+
     /// The ranges of the set, merged.
     pub fn ranges(&self) -> impl Iterator<Item = KeyRange> {
-        self.spans.iter().cloned().map(|KeySpan { start, end }| match end {
-            Some(end) => KeyRange::Range(start, end),
-            None => KeyRange::From(start),
-        })
+        self.spans.iter().map(KeySpan::range)
     }
 
     /// The memory that the set uses, in bytes.
@@ -67,6 +77,13 @@ impl KeySet {
 }
 
 impl KeySpan {
+    fn range(&self) -> KeyRange {
+        match self.end.clone() {
+            Some(end) => KeyRange::Range(self.start.clone(), end),
+            None => KeyRange::From(self.start.clone()),
+        }
+    }
+
     fn memory(&self) -> usize {
         size_of::<KeySpan>() + self.start.len() + self.end.as_ref().map_or(0, Bytes::len)
     }

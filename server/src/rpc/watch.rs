@@ -62,26 +62,27 @@ struct StreamOwner {
 struct GrantedRights {
     /// Set if a watcher was allowed because auth was disabled.
     auth_was_disabled: bool,
-    /// The user, and the keys of all watchers that the stream has ever had.
+    /// The user, and the keys of all watchers that the stream has ever had. When the list is full, it also takes the
+    /// keys between them that the user may read.
     rights: Option<(String, KeySet)>,
-    /// Set if the list was full. Contains the auth revision at which the first watcher was not added to it. The stream
-    /// ends at the next auth revision, because the permission of that watcher cannot be checked.
+    /// Set if the list stayed full. Contains the auth revision at which the list was given up. The stream ends at
+    /// the next auth revision, because its permissions cannot be checked.
     unlisted: Option<u64>,
 }
 
 impl GrantedRights {
     /// Records that the user was allowed to watch a range at this auth revision.
-    fn add(&mut self, caller: &str, revision: u64, range: &KeyRange) {
+    fn add(&mut self, caller: &str, revision: u64, range: &KeyRange, may_read: impl Fn(&KeyRange) -> bool) {
         let (_, keys) = self.rights.get_or_insert_with(|| (caller.to_owned(), KeySet::default()));
-        if keys.cover(range) {
+        if self.unlisted.is_some() || keys.cover(range) {
             return;
         }
-        let mut one = KeySet::default();
-        one.add(range);
-        match keys.memory() + one.memory() <= LISTED_BYTES_MAX {
-            true => keys.add(range),
-            false => {
-                self.unlisted.get_or_insert(revision);
+        keys.add(range);
+        if keys.memory() > LISTED_BYTES_MAX {
+            keys.close_gaps(may_read);
+            // With less room, the gaps would have to be checked again too soon.
+            if keys.memory() > LISTED_BYTES_MAX / 2 {
+                (*keys, self.unlisted) = (KeySet::default(), Some(revision));
             }
         }
     }
@@ -195,8 +196,9 @@ async fn grant(member: &Member, owner: &StreamOwner, range: KeyRange) -> Result<
     let caller = member.identify(&owner.credentials, member.internal_deadline()).await?;
     let mut granted_rights = owner.granted_rights.lock();
     let revision = member.auth().revision();
-    member.auth().authorize(&caller, |rights| rights.read(&range))?;
-    granted_rights.add(caller.user(), revision, &range);
+    let read = |range: &KeyRange| member.auth().authorize(&caller, |rights| rights.read(range));
+    read(&range)?;
+    granted_rights.add(caller.user(), revision, &range, |range| read(range).is_ok());
     Ok(())
 }
 
@@ -208,13 +210,24 @@ mod tests {
     fn the_granted_rights_of_a_stream_stay_within_their_memory_limit() {
         let mut granted_rights = GrantedRights::default();
         let mut add = |text: String, revision| {
-            granted_rights.add("alice", revision, &KeyRange::Key(text.into()));
+            granted_rights.add("alice", revision, &KeyRange::Key(text.into()), |_| false);
             (granted_rights.rights.as_ref().map_or(0, |(_, keys)| keys.memory()), granted_rights.unlisted)
         };
         let (once, _) = add("k".into(), 7);
         assert_eq!((0..1_000).map(|_| add("k".into(), 7)).last(), Some((once, None)));
-        let (most, unlisted) = (0..50_000).map(|n| add(format!("key-{n}"), 8)).last().expect("there are some");
+        let (most, _) = (0..50_000).map(|n| add(format!("key-{n}"), 8)).max().expect("there are some");
         assert!(most <= LISTED_BYTES_MAX && most > LISTED_BYTES_MAX / 2, "{most}");
-        assert_eq!(unlisted, Some(8));
+        assert_eq!(granted_rights.unlisted, Some(8));
+    }
+
+    #[test]
+    fn a_full_list_takes_the_readable_keys_between_its_watchers() {
+        let mut granted_rights = GrantedRights::default();
+        let is_in_one_folder = |range: &KeyRange| range.is_past(&[range.start()[0] + 1]);
+        let key = |n: u32| KeyRange::Key(format!("{}/{n}", ["a", "c"][n as usize % 2]).into());
+        (0..100_000).for_each(|n| granted_rights.add("alice", 7, &key(n), is_in_one_folder));
+        let (_, keys) = granted_rights.rights.unwrap();
+        assert_eq!(granted_rights.unlisted, None);
+        assert!((0..100_000).all(|n| keys.cover(&key(n))) && keys.ranges().all(|range| is_in_one_folder(&range)));
     }
 }
