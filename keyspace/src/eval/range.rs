@@ -69,21 +69,31 @@ pub fn range(snapshot: &Snapshot<'_>, request: &RangeRequest) -> Result<RangeRes
             selection
         }
         (order, _) => {
-            let mut selection = collect(snapshot, &range, at, usize::MAX);
-            selection.kvs.retain(|version| passes(request, version));
-            match order {
-                Order::Keys => {}
-                Order::KeysDescending => selection.kvs.reverse(),
-                Order::KeysThen(target) | Order::Ascending(target) => sort(&mut selection, target, false),
-                Order::Descending(target) => sort(&mut selection, target, true),
-            }
+            let (target, is_descending) = match order {
+                Order::Keys => (SortTarget::Key, false),
+                Order::KeysDescending => (SortTarget::Key, true),
+                Order::KeysThen(target) | Order::Ascending(target) => (target, false),
+                Order::Descending(target) => (target, true),
+            };
+            // Values cannot be compared during the scan, because they may be cold.
+            let wanted = if target == SortTarget::Value { usize::MAX } else { limit.saturating_add(1) };
+            let (mut first, mut total) = (FirstVersions::new(wanted, target, is_descending), 0);
+            snapshot.scan(&range, at, &mut |version| {
+                total += 1;
+                if passes(request, version) {
+                    first.offer(version);
+                }
+                ControlFlow::Continue(())
+            });
+            let mut selection = Selection { kvs: first.kvs, more: false, total: Some(total) };
+            sort(&mut selection, target, is_descending);
             selection
         }
     };
     selection.more |= selection.kvs.len() > limit;
     if unsorted.is_none() {
         selection.kvs.truncate(limit);
-        // A sorted range has collected all its keys, and a txn keeps the results of many ranges.
+        // A range that is sorted by value has collected all its keys, and a txn keeps the results of many ranges.
         selection.kvs.shrink_to(limit.saturating_mul(2).max(1024));
     }
     let count = selection.total.unwrap_or_else(|| snapshot.count(&range, at)) as i64;
@@ -96,6 +106,36 @@ fn sort_by(kvs: &mut [Version], target: SortTarget, is_descending: bool) {
     match is_descending {
         false => kvs.sort_by(|a, b| compare(target, a, b)),
         true => kvs.sort_by(|a, b| compare(target, b, a)),
+    }
+}
+
+/// Finds the first versions in an order without keeping all others. Each waiter of a lock asks for one such key.
+struct FirstVersions {
+    /// Contains the wanted versions among those offered so far. Equal ones are in the order in which they were offered.
+    kvs: Vec<Version>,
+    wanted: usize,
+    target: SortTarget,
+    is_descending: bool,
+    /// True once the first `wanted` of `kvs` are sorted, so that the last of them is the one to beat.
+    is_cut: bool,
+}
+
+impl FirstVersions {
+    fn new(wanted: usize, target: SortTarget, is_descending: bool) -> FirstVersions {
+        FirstVersions { kvs: Vec::new(), wanted, target, is_descending, is_cut: false }
+    }
+
+    fn offer(&mut self, version: &Version) {
+        let earlier = if self.is_descending { Ordering::Greater } else { Ordering::Less };
+        if self.is_cut && compare(self.target, version, &self.kvs[self.wanted - 1]) != earlier {
+            return;
+        }
+        self.kvs.push(version.clone());
+        if self.kvs.len() / 2 >= self.wanted {
+            sort_by(&mut self.kvs, self.target, self.is_descending);
+            self.kvs.truncate(self.wanted);
+            self.is_cut = true;
+        }
     }
 }
 
