@@ -339,17 +339,11 @@ impl SharedHub {
     }
 
     /// Requests a progress notice at the current revision, or at `known` if this is higher. The notice is sent when
-    /// this revision is published. Returns false if `allowed` refuses the revision.
-    pub(super) fn request_progress(
-        &self,
-        mailbox: &Arc<Mailbox>,
-        scope: ProgressScope,
-        known: i64,
-        allowed: impl FnOnce(i64) -> bool,
-    ) -> bool {
+    /// this revision is published. Returns false if the revision is below `from`.
+    pub(super) fn request_progress(&self, mailbox: &Arc<Mailbox>, scope: ProgressScope, known: i64, from: i64) -> bool {
         let mut state = self.state.lock();
         let revision = self.history.revision().max(known);
-        if !allowed(revision) {
+        if revision < from {
             return false;
         }
         state.notify(revision, mailbox, scope);

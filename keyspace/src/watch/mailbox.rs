@@ -185,13 +185,18 @@ impl Mailbox {
         self.queue.lock().watchers += 1;
     }
 
-    /// Removes the items of a watcher that has left. Returns the number of removed items.
-    pub(super) fn left(&self, watcher: u32) -> usize {
+    /// Records that a watcher has left. Returns the length of the queue.
+    pub(super) fn left(&self) -> usize {
         let mut queue = self.queue.lock();
         queue.watchers -= 1;
-        let Queue { items, lagging, bytes, .. } = &mut *queue;
-        lagging.retain(|lagging| lagging.watcher != watcher);
-        purge(items, watcher, |item| *bytes -= item.bytes())
+        queue.items.len() + queue.lagging.len()
+    }
+
+    /// Removes what waits for watchers that have left. Returns the number of removed deliveries.
+    pub(super) fn purge(&self, exists: impl Fn(u32) -> bool) -> usize {
+        let Queue { items, lagging, bytes, .. } = &mut *self.queue.lock();
+        lagging.retain(|lagging| exists(lagging.watcher));
+        purge(items, exists, |item| *bytes -= item.bytes())
     }
 
     /// Removes all items, and accepts no more. Returns the number of removed deliveries.
@@ -214,11 +219,15 @@ pub(super) fn deliveries(items: &VecDeque<MailboxItem>) -> usize {
     items.iter().filter(|item| matches!(item, MailboxItem::Changes { .. })).count()
 }
 
-/// Removes the changes for one watcher. Returns the number of removed items.
-pub(super) fn purge(items: &mut VecDeque<MailboxItem>, gone: u32, mut dropped: impl FnMut(&MailboxItem)) -> usize {
+/// Removes the changes for watchers that have left. Returns the number of removed items.
+pub(super) fn purge(
+    items: &mut VecDeque<MailboxItem>,
+    exists: impl Fn(u32) -> bool,
+    mut dropped: impl FnMut(&MailboxItem),
+) -> usize {
     let before = items.len();
     items.retain(|item| {
-        let keep = !matches!(item, MailboxItem::Changes { watcher, .. } if *watcher == gone);
+        let keep = !matches!(item, MailboxItem::Changes { watcher, .. } if !exists(*watcher));
         if !keep {
             dropped(item);
         }

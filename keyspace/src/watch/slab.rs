@@ -6,15 +6,17 @@ use std::ops::{Index, IndexMut};
 pub(super) struct Slab<T> {
     entries: Vec<Option<T>>,
     free: Vec<u32>,
+    /// See [`Slab::retire`].
+    retired: Vec<u32>,
 }
 
 impl<T> Slab<T> {
     pub(super) fn new() -> Slab<T> {
-        Slab { entries: Vec::new(), free: Vec::new() }
+        Slab { entries: Vec::new(), free: Vec::new(), retired: Vec::new() }
     }
 
     pub(super) fn len(&self) -> usize {
-        self.entries.len() - self.free.len()
+        self.entries.len() - self.free.len() - self.retired.len()
     }
 
     /// The handle that the next insert returns.
@@ -40,6 +42,24 @@ impl<T> Slab<T> {
         let value = self.entries[handle as usize].take().expect("a slab handle is removed once");
         self.free.push(handle);
         value
+    }
+
+    /// Removes an entry whose handle may still be stored elsewhere. No insert uses it before [`Slab::reuse_retired`].
+    pub(super) fn retire(&mut self, handle: u32) -> T {
+        self.retired.push(handle);
+        self.entries[handle as usize].take().expect("a slab handle is removed once")
+    }
+
+    pub(super) fn retired(&self) -> usize {
+        self.retired.len()
+    }
+
+    pub(super) fn reuse_retired(&mut self) {
+        self.free.append(&mut self.retired);
+    }
+
+    pub(super) fn contains(&self, handle: u32) -> bool {
+        self.entries.get(handle as usize).is_some_and(Option::is_some)
     }
 
     pub(super) fn get_mut(&mut self, handle: u32) -> Option<&mut T> {

@@ -36,6 +36,10 @@ pub(super) const NO_WATCHER: i64 = -1;
 /// [`WatchStream::accepts_requests`].
 const UNSENT_REPLIES_MAX: usize = 64;
 
+/// The most queued items that are visited for each cancelled watcher. Longer queues are purged of several watchers at
+/// once, and their items are skipped until then.
+const PURGED_PER_CANCEL: usize = 256;
+
 /// One call of [`WatchStream::poll`] stops reading the history after this number of changes. So watchers that are far
 /// behind and find no events do not occupy the thread for long.
 const POLL_CHANGES_MAX: usize = 16 * 1024;
@@ -237,28 +241,37 @@ impl WatchStream {
     /// Cancels a watcher. There is no reply for an unknown ID.
     pub fn cancel(&mut self, id: i64) {
         let Some(handle) = self.ids.remove(&id) else { return };
-        let watcher = self.watchers.remove(handle);
+        let watcher = self.watchers.retire(handle);
         match watcher.sync.entry() {
             Some(entry) => self.shared.state.lock().leave(entry),
             None => self.shared.state.lock().forget_ended(),
         }
         self.end_feed(handle);
-        let dropped = self.mailbox.left(handle) + purge(&mut self.taken, handle, |_| ());
-        self.shared.pending.fetch_sub(dropped as i64, Ordering::Relaxed);
-        self.reading.retain(|reading| *reading != handle);
-        self.paused.retain(|paused| *paused != handle);
+        let queued = self.mailbox.left() + self.taken.len() + self.reading.len() + self.paused.len();
+        if queued <= self.watchers.retired() * PURGED_PER_CANCEL {
+            self.purge_cancelled();
+        }
         let revision = self.current();
         self.replies.push_back(WatcherReply::Canceled { id, revision });
+    }
+
+    /// Removes cancelled watchers from all queues, so that new watchers can have their handles.
+    fn purge_cancelled(&mut self) {
+        let exists = |handle| self.watchers.contains(handle);
+        let dropped = self.mailbox.purge(exists) + purge(&mut self.taken, exists, |_| ());
+        self.shared.pending.fetch_sub(dropped as i64, Ordering::Relaxed);
+        self.reading.retain(|handle| exists(*handle));
+        self.paused.retain(|handle| exists(*handle));
+        self.watchers.reuse_retired();
     }
 
     /// Requests a progress notice for the whole stream. The notice is sent only if every watcher is synced, and the
     /// store has reached the start revision of each.
     pub fn request_progress(&mut self) {
-        let watchers = &self.watchers;
         // A watcher may already lag without this stream knowing it. `write_progress` checks this again.
-        let requested = self.shared.request_progress(&self.mailbox, ProgressScope::Stream, self.known, |revision| {
-            watchers.len() > 0 && watchers.iter().all(|(_, watcher)| watcher.is_synced_at(revision))
-        });
+        // The watchers are visited before the hub is locked, because writes wait for that lock.
+        let Some(from) = self.watchers.iter().map(|(_, watcher)| watcher.synced_from()).max() else { return };
+        let requested = self.shared.request_progress(&self.mailbox, ProgressScope::Stream, self.known, from);
         self.progress_due += usize::from(requested);
     }
 
@@ -270,9 +283,8 @@ impl WatchStream {
                 PeriodicProgress::Off | PeriodicProgress::Due => {}
                 PeriodicProgress::Busy => watcher.periodic_progress = PeriodicProgress::Quiet,
                 PeriodicProgress::Quiet => {
-                    let allowed = |revision| watcher.is_synced_at(revision);
-                    if self.shared.request_progress(&self.mailbox, ProgressScope::Watcher(handle), self.known, allowed)
-                    {
+                    let from = watcher.synced_from();
+                    if self.shared.request_progress(&self.mailbox, ProgressScope::Watcher(handle), self.known, from) {
                         watcher.periodic_progress = PeriodicProgress::Due;
                     }
                 }

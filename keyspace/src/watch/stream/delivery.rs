@@ -25,7 +25,7 @@ impl WatchStream {
         let mut lagging = Vec::new();
         let found = self.mailbox.take(&mut self.taken, &mut lagging);
         for LaggingWatcher { watcher: handle, next } in lagging {
-            let watcher = &mut self.watchers[handle];
+            let Some(watcher) = self.watchers.get_mut(handle) else { continue };
             let entry = match watcher.sync {
                 SyncState::Synced(entry) => entry,
                 // The watcher has ended while its entry was in the mailbox, because a value could not be read.
@@ -50,10 +50,9 @@ impl WatchStream {
 
     pub(super) fn write_changes(&mut self, item: &MailboxItem, base: &HeaderBase, out: &mut BytesMut) {
         let MailboxItem::Changes { watcher: handle, start, end, batch, bytes } = item else { return };
-        let watcher = &mut self.watchers[*handle];
-        if watcher.sync == SyncState::Ended {
+        let Some(watcher) = self.watchers.get_mut(*handle).filter(|watcher| watcher.sync != SyncState::Ended) else {
             return;
-        }
+        };
         let prev_since = watcher.target.prev_kv.then(|| self.shared.history.compacted());
         let range = *start as usize..*end as usize;
         let revision = batch.changes[range.end - 1].version.mod_revision();
@@ -113,10 +112,10 @@ impl WatchStream {
         let Some(feeds) = &mut self.feeds else { return };
         let (has_watchers, mut watchers) = (self.watchers.len() > 0, self.watchers.iter());
         match scope {
-            ProgressScope::Stream if has_watchers && watchers.all(|(_, watcher)| watcher.is_synced_at(revision)) => {
+            ProgressScope::Stream if has_watchers && watchers.all(|(_, watcher)| watcher.synced_from() <= revision) => {
                 feeds.progress.hold_for_stream(revision);
             }
-            ProgressScope::Watcher(handle) if self.watchers[handle].is_synced_at(revision) => {
+            ProgressScope::Watcher(handle) if self.watchers[handle].synced_from() <= revision => {
                 feeds.progress.hold_for_watcher(handle, revision);
             }
             _ => {}
@@ -148,7 +147,7 @@ impl WatchStream {
     pub(super) fn read_next(&mut self, base: &HeaderBase, out: &mut BytesMut) -> usize {
         let readers = self.reading.len();
         let handle = self.reading.pop_front().expect("a reader's turn comes while there are readers");
-        let watcher = &mut self.watchers[handle];
+        let Some(watcher) = self.watchers.get_mut(handle) else { return 1 };
         let SyncState::Unsynced { entry, next } = watcher.sync else { unreachable!("only unsynced watchers read") };
         let is_past = next <= watcher.created_at;
         if is_past && self.past == HistoryAccess::Paused {

@@ -77,11 +77,11 @@ impl Watcher {
         }
     }
 
-    /// Returns true if a progress notice at `revision` may be requested. A watcher with a lasting feed counts as
-    /// synced. When the notice is written, `is_complete_to` checks if the feed has reached the revision.
-    pub(super) fn is_synced_at(&self, revision: i64) -> bool {
+    /// The lowest revision at which a progress notice may be requested; [`i64::MAX`] unless the watcher is synced. One
+    /// with a lasting feed counts as synced, because `is_complete_to` checks the feed when the notice is written.
+    pub(super) fn synced_from(&self) -> i64 {
         let synced = matches!(self.sync, SyncState::Synced(_) | SyncState::Fed { lasting: true, .. });
-        synced && self.start_revision <= revision
+        if synced { self.start_revision } else { i64::MAX }
     }
 
     pub(super) fn got_events(&mut self) {

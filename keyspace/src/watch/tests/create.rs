@@ -173,6 +173,29 @@ fn b15_a_cancelled_watcher_gets_one_answer_and_no_event_after_it() {
 }
 
 #[test]
+fn cancelled_watchers_of_a_long_queue_get_no_events_and_pass_none_on() {
+    for cancelled in [2, 100, 2000] {
+        let world = World::new();
+        let mut client = world.open();
+        world.put("a", "1");
+        // Half of them read the history, and the others have an event in the mailbox.
+        (1..=2000)
+            .for_each(|id| client.create(WatchCreateRequest { watch_id: id, start_revision: id % 2, ..on_key("a") }));
+        world.put("a", "2");
+        (1..=cancelled).for_each(|id| client.stream.cancel(id));
+        if cancelled == 2 {
+            assert_eq!(world.hub.stats().pending, 1000, "the queues are not scanned for each watcher");
+        }
+        (1..=cancelled).for_each(|watch_id| client.create(WatchCreateRequest { watch_id, ..on_key("b") }));
+        let id = |line: &String| line.split('@').next().unwrap().parse::<i64>().unwrap();
+        let mut served: Vec<_> = client.shown().iter().filter(|line| line.contains("a=2")).map(id).collect();
+        served.sort_unstable();
+        assert_eq!(served, Vec::from_iter(cancelled + 1..=2000));
+        assert_eq!((client.stream.watchers(), world.hub.stats().pending), (2000, 0));
+    }
+}
+
+#[test]
 fn a_reused_slot_gets_no_events_of_its_cancelled_watcher() {
     let world = World::new();
     let mut client = world.open();
