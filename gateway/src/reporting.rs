@@ -4,6 +4,7 @@
 pub(crate) mod recent;
 mod refusal_log;
 pub(crate) mod tap;
+mod tap_subscribers;
 pub(crate) mod traffic_recorder;
 
 use std::{num::NonZeroU32, time::Duration};
@@ -22,7 +23,7 @@ use tonic::Code;
 use self::{
     recent::{ClientLoads, RecentActivity},
     refusal_log::{RefusalLog, RefusalSummary},
-    tap::TapSubscribers,
+    tap_subscribers::TapSubscribers,
     traffic_recorder::{StreamId, TrafficEntry, TrafficOutcome, TrafficRecorder},
 };
 use crate::{
@@ -87,7 +88,7 @@ impl Reporter {
             accounting: Mutex::new(Accounting::new(ROWS)),
             recent: Mutex::default(),
             recorder: TrafficRecorder::new(now()),
-            tap: TapSubscribers::new(),
+            tap: TapSubscribers::default(),
             slow,
             slow_lines: RateLimiter::direct(SLOW_LINES),
             refusals: Mutex::default(),

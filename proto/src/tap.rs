@@ -8,6 +8,8 @@ use crate::etcdserverpb::PutRequest;
 
 /// The longest line that is read. Events of a tap are much shorter.
 const LINE_MAX: u64 = 1 << 20;
+/// The beginning of each event. It occurs nowhere else in a line, because quotes in a string are escaped.
+const EVENT_START: &str = r#"{"atMicros":"#;
 /// The largest value that is assumed. No etcd accepts larger ones.
 const VALUE_MAX: usize = 64 << 20;
 
@@ -24,17 +26,22 @@ pub fn value_length(put: &PutRequest) -> usize {
 
 /// Reads the next line into `text`. Returns `false` at the end. A line that is too long is cut, so it is not valid JSON.
 ///
-/// A full disk or a killed tap leaves an incomplete last line. It is returned as one missed request.
+/// Events that cannot be read are returned as missed requests. A full disk or a killed tap leaves an incomplete line, to
+/// which the next tap may have appended its first event. Earlier releases also wrote long keys in full.
 pub fn read_line(lines: &mut impl BufRead, text: &mut String) -> io::Result<bool> {
     let mut bytes = Vec::new();
     let len = lines.take(LINE_MAX).read_until(b'\n', &mut bytes)?;
-    let line = bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&bytes);
-    let is_last = !line.ends_with(b"\n") && (len as u64) < LINE_MAX;
-    let is_incomplete = is_last
-        && line.starts_with(b"{")
-        && serde_json::from_slice::<IgnoredAny>(line).is_err_and(|error| error.is_eof());
-    text.clear();
-    text.push_str(&String::from_utf8_lossy(if is_incomplete { br#"{"missed":1}"# } else { line }));
+    let line = String::from_utf8_lossy(&bytes);
+    let line = line.strip_prefix('\u{feff}').unwrap_or(&line);
+    let is_too_long = len as u64 == LINE_MAX && !line.ends_with('\n');
+    let is_cut =
+        || !line.ends_with('\n') && serde_json::from_str::<IgnoredAny>(line).is_err_and(|error| error.is_eof());
+    let missed = match line.strip_prefix('{').map(|rest| rest.matches(EVENT_START).count()) {
+        Some(_) if is_too_long && line.starts_with(EVENT_START) => lines.skip_until(b'\n').map(|_| 1)?,
+        Some(appended) if !is_too_long && (appended > 0 || is_cut()) => 1 + appended,
+        _ => 0,
+    };
+    *text = if missed == 0 { line.to_owned() } else { format!(r#"{{"missed":{missed}}}"#) };
     Ok(len > 0)
 }
 
@@ -51,6 +58,19 @@ mod tests {
             let mut next = || read_line(&mut rest, &mut text).unwrap().then(|| text.trim_end().to_owned());
             let last = if len < event.len() { r#"{"missed":1}"# } else { event };
             assert_eq!([next(), next(), next()], [Some(event.to_owned()), Some(last.to_owned()), None]);
+        }
+    }
+
+    #[test]
+    fn a_very_long_event_and_one_that_was_appended_to_a_cut_line_are_missed() {
+        let event = |key: &str| format!("{EVENT_START}1,\"key\":\"{key}\"}}\n");
+        let (short, long) = (event("k"), event(&"k".repeat(3 << 20)));
+        for len in 1..short.len() {
+            let file = [&long, &short[..len], &short, &short].concat();
+            let (mut rest, mut text) = (file.as_bytes(), String::new());
+            let lines: Vec<_> =
+                std::iter::from_fn(|| read_line(&mut rest, &mut text).unwrap().then(|| text.clone())).collect();
+            assert_eq!(lines, [r#"{"missed":1}"#, r#"{"missed":2}"#, &short]);
         }
     }
 

@@ -17,20 +17,27 @@ use crate::{
 /// `forebay tap`: prints a line for each request, until the gateway or the reader closes the connection.
 pub fn tap(args: &[String]) -> Result<ExitCode, Problem> {
     let arguments = Arguments::read(args)?;
-    let events = request::stream(&arguments.endpoint, "tap")?;
+    let mut events = request::stream(&arguments.endpoint, "tap")?;
     if arguments.output == OutputFormat::Csv
         && let Break(code) = print_part(&Table::new(&CSV_HEAD).csv())
     {
         return Ok(code);
     }
-    for line in events.lines() {
-        let line = line.map_err(|error| Problem::new(format!("lost the connection to the gateway: {error}")))?;
+    loop {
+        let mut line = String::new();
+        events
+            .read_line(&mut line)
+            .map_err(|error| Problem::new(format!("lost the connection to the gateway: {error}")))?;
+        // A gateway that stops while this command is behind may cut the last line.
+        if !line.ends_with('\n') {
+            break;
+        }
         let event: Value = parse_json(&line)?;
         if !arguments.wants(&event) {
             continue;
         }
         let line = match arguments.output {
-            OutputFormat::Json => line + "\n",
+            OutputFormat::Json => line,
             OutputFormat::Table => format_event(&event) + "\n",
             OutputFormat::Csv if event["missed"].is_u64() => {
                 print_error(&format!("tap: {} requests were left out\n", event["missed"]));

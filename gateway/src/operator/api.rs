@@ -36,7 +36,6 @@ use http::{
 };
 use serde::Deserialize;
 use serde_json::{Value, json};
-use tokio::sync::broadcast::error::RecvError;
 use tower_http::{sensitive_headers::SetSensitiveRequestHeadersLayer, trace::TraceLayer};
 
 use super::{policy_trial::PolicyTrialError, query::StrictQuery, status};
@@ -204,13 +203,8 @@ async fn policy_trial(State(admission): State<Admission>, PostedPolicy(loaded): 
 /// misses some, and gets their number.
 async fn tap(State(admission): State<Admission>) -> Response {
     let subscribers = &admission.0.reporter.tap;
-    let lines = stream::unfold(subscribers.open(), |mut taps| async move {
-        let line = match taps.recv().await {
-            Ok(event) => event.to_string(),
-            Err(RecvError::Lagged(missed)) => json!({"missed": missed}).to_string(),
-            Err(RecvError::Closed) => return None,
-        };
-        Some((Ok::<_, Infallible>(line + "\n"), taps))
+    let lines = stream::unfold(subscribers.subscribe(), |subscriber| async move {
+        Some((Ok::<_, Infallible>(subscriber.next_line().await), subscriber))
     });
     let lines = lines.take_until(subscribers.stopped.clone().cancelled_owned());
     (Extension(StreamingResponse), [(CONTENT_TYPE, "application/x-ndjson")], Body::from_stream(lines)).into_response()

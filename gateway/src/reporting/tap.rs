@@ -3,13 +3,7 @@
 //! An event has the client, the outcome and the request itself in the form of the JSON API. Each value is replaced by
 //! its length. So `forebay bench replay` can send a similar request, but no stored data is shown.
 
-use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
-    time::{Duration, SystemTime, UNIX_EPOCH},
-};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use forebay_policies::{Rpc, accounting::RequestSums};
@@ -24,57 +18,16 @@ use forebay_proto::{
 };
 use prost::Message as _;
 use serde_json::{Value, json};
-use tokio::sync::broadcast::{Receiver, Sender};
-use tokio_util::sync::CancellationToken;
 use tonic::Code;
 
 use crate::{admission::refusal::RefusalReport, request::admitted::AdmittedRequest};
 
-/// The largest request that is shown, without its values. A larger one is counted but cannot be replayed.
+/// The largest request that is shown, without its values. A larger one is counted but cannot be replayed. A
+/// longer key is cut.
 const SHOWN_MAX: usize = 16 << 10;
 
 /// The deepest nesting of txns that is shown. Each takes three levels of JSON, and readers stop at 128.
 const DEPTH_MAX: usize = 40;
-
-/// Events that a slow subscriber may be behind before it loses some.
-const BEHIND: usize = 1024;
-
-/// Sends each event to all subscribers. `is_open` lets a request find out without a lock that there are none.
-pub(crate) struct TapSubscribers {
-    lines: Sender<Arc<Value>>,
-    is_open: AtomicBool,
-    /// Cancelled when the gateway stops, which would otherwise wait for the subscribers.
-    pub(crate) stopped: CancellationToken,
-}
-
-impl TapSubscribers {
-    pub(crate) fn new() -> TapSubscribers {
-        TapSubscribers {
-            lines: Sender::new(BEHIND),
-            is_open: AtomicBool::new(false),
-            stopped: CancellationToken::new(),
-        }
-    }
-
-    /// Subscribes to all events from now on.
-    pub(crate) fn open(&self) -> Receiver<Arc<Value>> {
-        let lines = self.lines.subscribe();
-        self.is_open.store(true, Ordering::Release);
-        lines
-    }
-
-    /// Sends an event. `line` is called only if there is a subscriber.
-    pub(crate) fn publish(&self, line: impl FnOnce() -> Value) {
-        if self.is_open.load(Ordering::Acquire) && self.lines.send(Arc::new(line())).is_err() {
-            // The flag is cleared before the subscribers are counted again. So a new subscriber is either counted here,
-            // or sets the flag afterwards.
-            self.is_open.store(false, Ordering::Release);
-            if self.lines.receiver_count() > 0 {
-                self.is_open.store(true, Ordering::Release);
-            }
-        }
-    }
-}
 
 /// The event for one request.
 pub(crate) fn event(
@@ -88,12 +41,13 @@ pub(crate) fn event(
     let policy = &admitted.policy.policy;
     let micros = |duration: Duration| duration.as_micros() as u64;
     let began = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().saturating_sub(duration);
+    let key = admitted.key();
     json!({
         "atMicros": micros(began),
         "client": admitted.client.name(&policy.identity).to_string(),
         "attributes": admitted.client.attributes(),
         "rpc": admitted.rpc.name(),
-        "key": admitted.key().escape_ascii().to_string(),
+        "key": key[..key.len().min(SHOWN_MAX)].escape_ascii().to_string(),
         "rule": policy.rule(admitted.class.rule).name,
         "level": policy.level(admitted.class.level).name,
         "bytes": sums.bytes,
