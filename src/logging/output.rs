@@ -1,7 +1,7 @@
 //! Writes lines to one output from a thread of its own, so that a full pipe or a stalled disk stops no request.
 //!
 //! While the output is quick, a caller waits until its line is written, so the line survives a crash that follows.
-//! Otherwise lines are queued, and those that do not fit are counted and dropped.
+//! Otherwise lines are queued, and those that do not fit are counted and dropped. So are lines that cannot be written.
 
 use std::{
     io::{self, Write},
@@ -84,7 +84,8 @@ impl Drop for QueuedOutput {
 }
 
 impl Shared {
-    fn write_lines(&self, mut writer: impl Write, gap_line: impl Fn(u64) -> String) {
+    fn write_lines(&self, writer: impl Write, gap_line: impl Fn(u64) -> String) {
+        let mut writer = GapWriter { writer, gap_line, lost: 0, unwritten: Vec::new() };
         loop {
             let mut queue = self.queue.lock();
             self.line_added.wait_while(&mut queue, |queue| queue.lines.is_empty() && !queue.is_closed);
@@ -95,9 +96,10 @@ impl Shared {
             queue.bytes = 0;
             drop(queue);
             let began = Instant::now();
-            for line in lines.into_iter().chain((dropped > 0).then(|| gap_line(dropped))) {
-                // An error while writing the log cannot be reported anywhere.
-                let _ = writer.write_all(line.as_bytes()).and_then(|()| writer.flush());
+            lines.into_iter().for_each(|line| writer.write(line));
+            if dropped > 0 {
+                writer.lost += dropped;
+                writer.report_gap();
             }
             let mut queue = self.queue.lock();
             (queue.written, queue.is_slow) = (added, began.elapsed() > WAIT_MAX);
@@ -106,9 +108,71 @@ impl Shared {
     }
 }
 
+/// Writes whole lines. After a failure, such as a full disk, it reports how many were lost.
+struct GapWriter<W, G> {
+    writer: W,
+    gap_line: G,
+    lost: u64,
+    /// The rest of a line whose beginning is written. It comes first, so that each line of the log can be parsed.
+    unwritten: Vec<u8>,
+}
+
+impl<W: Write, G: Fn(u64) -> String> GapWriter<W, G> {
+    fn write(&mut self, line: String) {
+        self.report_gap();
+        if self.lost > 0 || !self.begin(line) {
+            self.lost += 1;
+        }
+    }
+
+    fn report_gap(&mut self) {
+        if self.lost > 0 && self.begin((self.gap_line)(self.lost)) {
+            self.lost = 0;
+        }
+    }
+
+    /// Returns true if at least the beginning of the line was written.
+    fn begin(&mut self, line: String) -> bool {
+        self.write_unwritten();
+        if !self.unwritten.is_empty() {
+            return false;
+        }
+        let len = line.len();
+        self.unwritten = line.into_bytes();
+        self.write_unwritten();
+        let has_begun = self.unwritten.len() < len;
+        if !has_begun {
+            self.unwritten.clear();
+        }
+        has_begun
+    }
+
+    fn write_unwritten(&mut self) {
+        while !self.unwritten.is_empty() {
+            match self.writer.write(&self.unwritten).and_then(|len| self.writer.flush().map(|()| len)) {
+                Ok(len @ 1..) => drop(self.unwritten.drain(..len)),
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                // An error while writing the log cannot be reported anywhere.
+                _ => return,
+            }
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn after_a_full_disk_the_cut_line_is_completed_and_the_lost_ones_are_counted() {
+        let (mut full, mut freed) = ([0; 6], [0; 16]);
+        let gap_line = |lost| format!("lost {lost}\n");
+        let mut log = GapWriter { writer: &mut full[..], gap_line, lost: 0, unwritten: Vec::new() };
+        ["one\n", "two\n", "three\n", "four\n"].into_iter().for_each(|line| log.write(line.to_owned()));
+        log.writer = &mut freed;
+        log.write("eleven\n".to_owned());
+        assert_eq!([&full[..], &freed].concat(), b"one\ntwo\nlost 2\neleven\n");
+    }
 
     #[test]
     fn a_pipe_that_nobody_reads_stops_no_caller_and_the_dropped_lines_are_counted() {

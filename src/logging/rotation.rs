@@ -98,8 +98,8 @@ impl RotatingFile {
         let aside = self.path.with_file_name(format!("{stem}-{}{extension}", stamp(SystemTime::now())));
         // If the file cannot be renamed, it continues to grow. A long log is better than none.
         match fs::rename(&self.path, &aside) {
-            // The file was deleted or moved. Its space is freed only when it is closed.
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            // The file or its directory was deleted or moved. The file's space is freed only when it is closed.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => fs::create_dir_all(directory_of(&self.path))?,
             renamed => renamed?,
         }
         self.file = create_like(&self.path, &self.file)?;
@@ -299,6 +299,9 @@ mod tests {
         fs::remove_file(&path).unwrap();
         log.write_all(b"next\n").unwrap();
         assert_eq!(listing(dir.path()), [("etcd.log".to_owned(), 5)]);
+        fs::remove_dir_all(dir.path()).unwrap();
+        log.write_all(b"and next\n").unwrap();
+        assert_eq!(listing(dir.path()), [("etcd.log".to_owned(), 9)]);
     }
 
     #[test]
