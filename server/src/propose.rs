@@ -31,6 +31,11 @@ impl Member {
     /// short, also raises the NOSPACE alarm and waits until it is raised. Memory may be short on this member alone.
     pub(crate) async fn check_space(&self, cost: u64) -> Result<(), Error> {
         self.memory().check_room()?;
+        self.check_db_space(cost).await
+    }
+
+    /// Does the same as [`Member::check_space`] for a write that is accepted even if memory is full.
+    pub(crate) async fn check_db_space(&self, cost: u64) -> Result<(), Error> {
         let fits = |quota| self.0.backend.size() + cost < quota;
         let shortage = match self.0.config.quota_backend_bytes.is_none_or(fits) {
             true if self.0.backend.reserve.try_reserve(cost) => return Ok(()),

@@ -333,6 +333,21 @@ async fn keys_beyond_the_memory_limit_and_a_limit_below_the_keys_are_refused() -
         assert!(target.anonymous_memory()? <= 200 << 20);
         assert!(target.logs().contains("keys use most of the memory"), "a warning comes first: {}", target.logs());
         examine(&[&format!("--endpoints={}", target.url())])?.expect("memory", "FAIL", "new data is refused")?;
+        // Kubernetes must write this key before it compacts.
+        let write = async |key: &'static str| {
+            let put = PutRequest { key: key.into(), value: "12".into(), ..Default::default() };
+            let success = vec![RequestOp { request: Some(request_op::Request::RequestPut(put)) }];
+            loop {
+                match kv.clone().txn(TxnRequest { success: success.clone(), ..Default::default() }).await {
+                    Err(status) if Error::TooManyRequests.matches(&status) => {
+                        tokio::time::sleep(Duration::from_millis(100)).await;
+                    }
+                    result => break result.map(drop),
+                }
+            }
+        };
+        write("compact_rev_key").await?;
+        assert!(write("another").await.is_err_and(|status| Error::NoSpace.matches(&status)));
 
         let refused =
             target.restart_as(TargetKind::Server, &["--memory-limit=128MiB"]).await.expect_err("the keys need more");

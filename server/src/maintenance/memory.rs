@@ -13,6 +13,7 @@
 //! Keys and leases always stay in memory. When they alone take too much of it, new data is refused like NOSPACE.
 
 mod allocator;
+mod compaction_claim;
 mod deletes;
 mod reclaimer;
 mod system;
@@ -25,7 +26,7 @@ use std::{
         atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering},
     },
     thread::{self, Thread},
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use forebay_edge::process_memory::resident;
@@ -105,6 +106,7 @@ pub(crate) struct MemoryLimit {
     leases: AtomicU64,
     has_caught_up: AtomicBool,
     delete_budget: Mutex<DeleteBudget>,
+    compaction_claimed_at: Mutex<Option<Instant>>,
 }
 
 impl MemoryLimit {

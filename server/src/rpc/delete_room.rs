@@ -51,5 +51,5 @@ pub(super) async fn check(
         tokio::time::sleep(COMPACTION_POLL).await;
     }
     disk.reserve(needed.all)?;
-    memory.spend_on_tombstones(needed.unleased, reader.compacted_revision())
+    memory.spend_on_tombstones(needed.unleased, reader)
 }

@@ -242,8 +242,10 @@ pub(super) async fn txn(member: &Member, request: Request) -> Result<Response, S
         NestingError::TooDeep(_) => Error::TooManyOps.into(),
         error => grpc::malformed(error),
     })?;
-    if let cost @ 1.. = txn_cost(&txn) {
-        member.check_space(cost).await?;
+    match txn_cost(&txn) {
+        0 => {}
+        cost if member.memory().admits_compaction_claim(&txn) => member.check_db_space(cost).await?,
+        cost => member.check_space(cost).await?,
     }
     check::txn(&txn, member.config().max_txn_ops)?;
     let deadline = member.deadline(&parts.headers)?;

@@ -1,7 +1,11 @@
 //! Limits the deletes of a member whose keys fill its memory. A delete adds tombstones, which only a compaction frees.
 
-use std::sync::atomic::Ordering;
+use std::{
+    sync::atomic::Ordering,
+    time::{Duration, Instant},
+};
 
+use forebay_keyspace::Reader;
 use tonic::Status;
 
 use super::{EVICT_PERCENT, MemoryLimit, reclaimer::KEYS_HIGH_PERCENT};
@@ -13,6 +17,8 @@ const DELETE_PERCENT: u64 = 20;
 const KEYS_OVERFULL_PERCENT: u64 = 75;
 /// A delete whose tombstones take more bytes is large.
 const SMALL_BYTES_MAX: u64 = 64 << 10;
+/// A delete that has not changed the revision within this time has failed, or has deleted nothing.
+const APPLIED_WITHIN: Duration = Duration::from_secs(3);
 
 impl MemoryLimit {
     /// Returns true if the process is so small that it could double.
@@ -52,9 +58,11 @@ impl MemoryLimit {
     }
 
     /// Counts an accepted delete. Fails if keys take too much memory, and earlier deletes wait for a compaction.
-    pub(crate) fn spend_on_tombstones(&self, needed: u64, compacted_revision: i64) -> Result<(), Status> {
+    pub(crate) fn spend_on_tombstones(&self, needed: u64, reader: &Reader) -> Result<(), Status> {
         let budget = if self.is_overfull() { self.part(1) / 2 } else { u64::MAX };
-        if self.delete_budget.lock().spend(needed, budget, compacted_revision) {
+        let mut delete_budget = self.delete_budget.lock();
+        delete_budget.renew(reader.compacted_revision(), reader.revision(), Instant::now());
+        if delete_budget.spend(needed, budget) {
             return Ok(());
         }
         Err(Status::resource_exhausted(
@@ -74,20 +82,28 @@ pub(super) struct DeleteBudget {
     compacted_revision: i64,
     small: u64,
     large: u64,
+    spent_at: Option<Instant>,
 }
 
 impl DeleteBudget {
-    /// Counts a delete, unless earlier ones of its size have taken `budget` bytes. Returns true if it was counted.
-    fn spend(&mut self, bytes: u64, budget: u64, compacted_revision: i64) -> bool {
-        if compacted_revision > self.compacted_revision {
+    /// Starts again after a compaction. It also does so if the counted deletes have had no effect, because then there is
+    /// nothing to compact.
+    fn renew(&mut self, compacted_revision: i64, revision: i64, now: Instant) {
+        let is_settled = self.spent_at.is_some_and(|at| now >= at + APPLIED_WITHIN);
+        if compacted_revision > self.compacted_revision || (revision <= compacted_revision && is_settled) {
             *self = DeleteBudget { compacted_revision, ..DeleteBudget::default() };
         }
+    }
+
+    /// Counts a delete, unless earlier ones of its size have taken `budget` bytes. Returns true if it was counted.
+    fn spend(&mut self, bytes: u64, budget: u64) -> bool {
         let spent = if bytes <= SMALL_BYTES_MAX { &mut self.small } else { &mut self.large };
-        let is_allowed = bytes == 0 || *spent < budget;
-        if is_allowed {
+        let is_counted = bytes > 0 && *spent < budget;
+        if is_counted {
             *spent += bytes;
+            self.spent_at = Some(Instant::now());
         }
-        is_allowed
+        is_counted || bytes == 0
     }
 }
 
@@ -99,8 +115,21 @@ mod tests {
     fn each_compaction_allows_small_and_large_deletes_again() {
         let mut budget = DeleteBudget::default();
         for compacted_revision in [0, 7] {
-            let spent = [600, 600, 600, 0, 1 << 20, 1 << 20].map(|bytes| budget.spend(bytes, 1000, compacted_revision));
+            budget.renew(compacted_revision, 9, Instant::now());
+            let spent = [600, 600, 600, 0, 1 << 20, 1 << 20].map(|bytes| budget.spend(bytes, 1000));
             assert_eq!(spent, [true, true, false, true, true, false]);
         }
+    }
+
+    #[test]
+    fn deletes_without_an_effect_need_no_compaction() {
+        let mut budget = DeleteBudget { compacted_revision: 7, ..DeleteBudget::default() };
+        assert!(budget.spend(1000, 1000));
+        let spent_at = budget.spent_at.unwrap();
+        let allowed = [(7, Duration::ZERO), (8, APPLIED_WITHIN), (7, APPLIED_WITHIN)].map(|(revision, after)| {
+            budget.renew(7, revision, spent_at + after);
+            budget.spend(1, 1000)
+        });
+        assert_eq!(allowed, [false, false, true]);
     }
 }

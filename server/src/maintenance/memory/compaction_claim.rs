@@ -1,0 +1,38 @@
+//! Lets Kubernetes compact a member whose memory is full.
+//!
+//! Before each compaction, an API server claims it with a write. If that were refused like other new data, nothing would
+//! ever free the history that fills the memory.
+
+use std::time::{Duration, Instant};
+
+use forebay_proto::etcdserverpb::{RequestOp, TxnRequest, request_op::Request};
+
+use super::MemoryLimit;
+
+/// The key to which API servers write the revision of their next compaction.
+const CLAIM_KEY: &[u8] = b"compact_rev_key";
+/// The most digits of a revision.
+const REVISION_LEN_MAX: usize = 19;
+/// The shortest time between two claims, so that claims cannot take the remaining memory.
+const INTERVAL_MIN: Duration = Duration::from_secs(1);
+
+impl MemoryLimit {
+    /// Returns true if new data is refused, but this txn is an exception.
+    pub(crate) fn admits_compaction_claim(&self, txn: &TxnRequest) -> bool {
+        if self.check_room().is_ok() || !is_claim(txn) {
+            return false;
+        }
+        let mut claimed_at = self.compaction_claimed_at.lock();
+        let is_due = claimed_at.is_none_or(|at| at.elapsed() >= INTERVAL_MIN);
+        if is_due {
+            *claimed_at = Some(Instant::now());
+        }
+        is_due
+    }
+}
+
+fn is_claim(txn: &TxnRequest) -> bool {
+    let [RequestOp { request: Some(Request::RequestPut(put)) }] = &txn.success[..] else { return false };
+    let only_reads = txn.failure.iter().all(|op| matches!(op.request, Some(Request::RequestRange(_))));
+    put.key == CLAIM_KEY && put.value.len() <= REVISION_LEN_MAX && !put.ignore_value && only_reads
+}
