@@ -12,6 +12,7 @@ use std::{
     fmt,
     fs::File,
     io::{self, IsTerminal as _},
+    os::fd::AsFd as _,
     panic::Location,
     path::{Path, PathBuf},
     sync::Arc,
@@ -162,7 +163,10 @@ impl Logger {
         for output in config.outputs.iter().filter(|_| !discard) {
             let sink = match output {
                 LogOutput::Stderr => Sink::new(io::stderr(), config.format, io::stderr().is_terminal()),
-                LogOutput::Stdout => Sink::new(io::stdout(), config.format, io::stdout().is_terminal()),
+                // Without its buffer, because a sink must know how much of a line is written.
+                LogOutput::Stdout => io::stdout().as_fd().try_clone_to_owned().and_then(|stdout| {
+                    Sink::new(std::fs::File::from(stdout), config.format, io::stdout().is_terminal())
+                }),
                 LogOutput::File(path) => {
                     let opened = match config.rotation {
                         Some(rotation) => {
@@ -239,7 +243,7 @@ impl Sink {
             terminal && format == LogFormat::Console && std::env::var_os("NO_COLOR").is_none_or(|v| v.is_empty());
         let gap_line = move |dropped: u64| {
             let mut line = Line::new(format, Level::Warn, Some((file!(), line!())), colour);
-            line.message("log lines were dropped, because the output was too slow");
+            line.message("log lines were dropped, because the output was too slow or failed");
             line.field("lines", Value::Int(dropped.into()));
             line.finish()
         };

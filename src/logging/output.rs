@@ -42,7 +42,8 @@ struct LineQueue {
 }
 
 impl QueuedOutput {
-    /// Starts the thread. `gap_line` returns the line that stands for a number of dropped lines.
+    /// Starts the thread. `writer` must have no buffer. `gap_line` returns the line that stands for a number of dropped
+    /// lines.
     pub(super) fn start(
         writer: impl Write + Send + 'static,
         gap_line: impl Fn(u64) -> String + Send + 'static,
@@ -149,7 +150,7 @@ impl<W: Write, G: Fn(u64) -> String> GapWriter<W, G> {
 
     fn write_unwritten(&mut self) {
         while !self.unwritten.is_empty() {
-            match self.writer.write(&self.unwritten).and_then(|len| self.writer.flush().map(|()| len)) {
+            match self.writer.write(&self.unwritten) {
                 Ok(len @ 1..) => drop(self.unwritten.drain(..len)),
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 // An error while writing the log cannot be reported anywhere.

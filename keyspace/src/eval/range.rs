@@ -109,6 +109,10 @@ fn sort_by(kvs: &mut [Version], target: SortTarget, is_descending: bool) {
     }
 }
 
+/// The fewest versions that are sorted to drop the last ones. If each version beats all before it, frequent sorts of a
+/// few would cost more than one of all.
+const CUT_LEN_MIN: usize = 128;
+
 /// Finds the first versions in an order without keeping all others. Each waiter of a lock asks for one such key.
 struct FirstVersions {
     /// Contains the wanted versions among those offered so far. Equal ones are in the order in which they were offered.
@@ -131,7 +135,7 @@ impl FirstVersions {
             return;
         }
         self.kvs.push(version.clone());
-        if self.kvs.len() / 2 >= self.wanted {
+        if self.kvs.len() >= self.wanted.saturating_mul(8).max(CUT_LEN_MIN) {
             sort_by(&mut self.kvs, self.target, self.is_descending);
             self.kvs.truncate(self.wanted);
             self.is_cut = true;

@@ -83,6 +83,24 @@ fn revisions(response: &TxnResponse) -> Vec<i64> {
 }
 
 #[test]
+fn a_sorted_range_with_a_limit_is_the_beginning_of_one_without() {
+    let mut keyspace = Keyspace::new();
+    // The keys are written in a scattered order, and up to three times. So many have the same version.
+    for number in (0..2500).map(|step| step * 337 % 1000) {
+        keyspace.write().put(format!("{number:03}").as_bytes(), b"", 0);
+    }
+    keyspace.publish();
+    let reader = keyspace.reader();
+    for (sort_target, sort_order, max_create_revision) in (0..4).flat_map(|t| [(t, 1, 0), (t, 2, 0), (t, 2, 900)]) {
+        let all = RangeRequest { sort_target, sort_order, max_create_revision, ..everything() };
+        for limit in [1, 2, 40] {
+            let first = keys(&reader, &RangeRequest { limit, ..all.clone() });
+            assert_eq!(first, keys(&reader, &all)[..limit as usize], "{all:?}");
+        }
+    }
+}
+
+#[test]
 fn without_an_order_a_limit_cuts_by_key_before_the_target_sorts() {
     let keyspace = store(&[("c", "1"), ("a", "3"), ("b", "2"), ("d", "0")]);
     let by_value = RangeRequest { sort_target: 4, limit: 2, ..everything() };

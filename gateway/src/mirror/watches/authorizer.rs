@@ -28,7 +28,7 @@ use tokio::{
     sync::watch,
     time::{self, Instant, MissedTickBehavior},
 };
-use tonic::Status;
+use tonic::{Code, Status};
 
 use crate::{
     mirror::{
@@ -36,7 +36,7 @@ use crate::{
         reads::quorum_read_request::ReadCheck,
         state::MirrorState,
     },
-    own_calls::identity::CallerIdentity,
+    own_calls::identity::{CallerIdentity, denial},
 };
 
 /// How often permissions are checked. A revocation takes effect after this interval and one round, which is well within
@@ -168,7 +168,7 @@ impl WatchAuthorizer {
 
 /// Makes the checks with `recheck`, until the upstream refuses the token or a range. Returns the errors.
 ///
-/// Many ranges are first checked as one that spans them. If that fails, each half is checked on its own.
+/// Many ranges are first checked as one that spans them. If that range is refused, each half is checked.
 async fn failures<F>(checks: &[ReadCheck], recheck: impl Fn(ReadCheck) -> F) -> Vec<FeedError>
 where
     F: Future<Output = Result<i64, Status>>,
@@ -177,8 +177,10 @@ where
     while let Some(part) = parts.pop() {
         if part.len() > CHECKED_TOGETHER_MAX {
             let range = KeyRange::spanning(part.iter().filter_map(|check| check.range.as_ref()));
-            if recheck(ReadCheck { range, revision: 0 }).await.is_err() {
-                parts.extend(<[_; 2]>::from(part.split_at(part.len() / 2)));
+            match recheck(ReadCheck { range, revision: 0 }).await {
+                Ok(_) => {}
+                Err(status) if depends_on_range(&status) => parts.extend(<[_; 2]>::from(part.split_at(part.len() / 2))),
+                Err(status) => return vec![status.into()],
             }
             continue;
         }
@@ -190,6 +192,14 @@ where
         }
     }
     failures
+}
+
+/// Returns false if a smaller range would fail too, because of the token or because the upstream does not respond.
+fn depends_on_range(status: &Status) -> bool {
+    match denial(status.message()) {
+        Some(denial) => Error::PermissionDenied.matches(&denial),
+        None => !matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded),
+    }
 }
 
 /// The revision of users and roles if a recent heartbeat has confirmed it, and the time until which that holds.
@@ -301,7 +311,20 @@ mod tests {
         assert_eq!(check_for(&[("a", "b"), ("c", "d")]).await, (false, 3));
         for readable in [&[][..], &[("a", "b")], &[("c", "d")], &[("a", "c/031337"), ("c/031338", "d")]] {
             let (is_refused, checked) = check_for(readable).await;
-            assert!(is_refused && checked <= CHECKED_TOGETHER_MAX + 20, "{readable:?}: {checked}");
+            assert!(is_refused && checked <= 2 * CHECKED_TOGETHER_MAX, "{readable:?}: {checked}");
+        }
+    }
+
+    #[tokio::test]
+    async fn b33_an_invalid_token_and_a_timeout_end_the_checks_at_once() {
+        let checks = vec![ReadCheck { range: Some(KeyRange::all()), revision: 0 }; 10 * CHECKED_TOGETHER_MAX];
+        for error in [Error::InvalidAuthToken, Error::AuthOldRevision, Error::Timeout] {
+            let checked = Cell::new(0);
+            let recheck = |_| {
+                checked.set(checked.get() + 1);
+                std::future::ready(Err(error.into()))
+            };
+            assert_eq!((failures(&checks, recheck).await.len(), checked.get()), (1, 1), "{error:?}");
         }
     }
 }
