@@ -3,7 +3,7 @@
 //! A gateway without a mirror of a range predicts the next list from the last one. A prefix is unknown if it was never
 //! listed, or if it was forgotten. Then [`Cost::predict`](crate::Cost::predict) assumes the worst.
 
-use std::borrow::Cow;
+use std::hash::BuildHasher as _;
 
 use foldhash::HashMap;
 use forebay_proto::KeyRange;
@@ -17,7 +17,8 @@ const FOLDERS_MAX: usize = 8;
 /// `moka`, in which a lookup takes 0.2 µs.
 #[derive(Debug)]
 pub struct SizeEstimates {
-    prefixes: HashMap<Vec<u8>, PrefixSize>,
+    /// By the hash of the prefix, because a prefix can be as long as a request.
+    prefixes: HashMap<u64, PrefixSize>,
     capacity: usize,
     /// A counter of lookups and updates, to find the least recently used prefixes.
     clock: u64,
@@ -44,7 +45,7 @@ impl SizeEstimates {
         let (mut objects, mut bytes, mut largest) = (0u64, 0u64, 0);
         self.clock += 1;
         for keys in request.keys {
-            let known = self.prefixes.get_mut(&*storage_key(keys));
+            let known = self.prefixes.get_mut(&self.storage_key(keys));
             let known = known.map(|known| {
                 known.used = self.clock;
                 &*known
@@ -72,7 +73,6 @@ impl SizeEstimates {
     /// reduce.
     pub fn learn(&mut self, request: &Request<'_>, actual: ActualCost, count: Option<u64>) {
         let [keys] = request.keys else { return };
-        let stored_under = &*storage_key(keys);
         self.clock += 1;
         let mean = actual.bytes.checked_div(actual.objects).filter(|_| request.answer == RangeContent::Objects);
         // A count of 0 is left out of a response.
@@ -82,14 +82,12 @@ impl SizeEstimates {
         if mean.is_none() && objects.is_none() {
             return;
         }
-        if !self.prefixes.contains_key(stored_under) {
+        let stored_under = self.storage_key(keys);
+        if !self.prefixes.contains_key(&stored_under) {
             self.make_room();
-            self.prefixes.insert(
-                stored_under.to_vec(),
-                PrefixSize { objects: None, objects_in_part: None, object_bytes: mean.unwrap_or(0), used: 0 },
-            );
         }
-        let known = self.prefixes.get_mut(stored_under).expect("invariant: it was inserted");
+        let new = PrefixSize { objects: None, objects_in_part: None, object_bytes: mean.unwrap_or(0), used: 0 };
+        let known = self.prefixes.entry(stored_under).or_insert(new);
         known.used = self.clock;
         match objects {
             Some(_) if prefix::of_range(keys).is_some() => (known.objects, known.objects_in_part) = (objects, None),
@@ -112,6 +110,11 @@ impl SizeEstimates {
         self.learn(request, sample, count);
     }
 
+    /// The key under which a range is stored. A range that lies in no folder is stored under its own bounds.
+    fn storage_key(&self, keys: &KeyRange) -> u64 {
+        self.prefixes.hasher().hash_one(storage_prefix(keys).ok_or(keys))
+    }
+
     /// Drops the less recently used half of a full table. This happens rarely, so learning stays cheap.
     fn make_room(&mut self) {
         if self.prefixes.len() < self.capacity {
@@ -123,15 +126,6 @@ impl SizeEstimates {
         let median = *median;
         self.prefixes.retain(|_, known| known.used > median);
     }
-}
-
-/// The key under which a range is stored. A range that lies in no folder is stored under its own bounds.
-fn storage_key(keys: &KeyRange) -> Cow<'_, [u8]> {
-    let bounds = || {
-        let end: &[u8] = if let KeyRange::Range(_, end) = keys { end } else { &[] };
-        [&keys.start().len().to_be_bytes(), keys.start(), end].concat().into()
-    };
-    storage_prefix(keys).map_or_else(bounds, Cow::Borrowed)
 }
 
 /// The prefix under which a range is stored: its own, or the folder of a single key. Other ranges, such as the next
