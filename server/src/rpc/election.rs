@@ -1,19 +1,14 @@
-//! The Election service.
+//! The Election service, except [Observe](super::observe).
 
 use bytes::Bytes;
-use forebay_edge::{Body, Request, Response, grpc, listener::RequestMemory};
-use forebay_proto::{
-    Error,
-    etcdserverpb::*,
-    mvccpb::{Event, KeyValue, event::EventType},
-    v3electionpb::*,
-};
+use forebay_edge::{Request, Response, grpc, listener::RequestMemory};
+use forebay_proto::{etcdserverpb::*, v3electionpb::*};
 use prost::Message as _;
-use tonic::{Code, Status};
+use tonic::Status;
 
 use super::{
     concurrency::{self, WaitingKey},
-    local_client::{LocalClient, WatchEvents},
+    local_client::LocalClient,
 };
 use crate::member::Member;
 
@@ -106,86 +101,4 @@ pub(super) async fn leader(member: &Member, request: Request) -> Result<Response
     let response = LeaderResponse { header: found.header, kv: Some(kv) };
     let permit = memory.try_hold_with_reserve(response.encoded_len())?;
     Ok(grpc::reply_message(&response).map(|body| body.holding(permit)))
-}
-
-pub(super) async fn observe(member: &Member, request: Request) -> Result<Response, Status> {
-    let (parts, request) = grpc::unary::<LeaderRequest>(request, member.config().max_message_bytes()).await?;
-    let memory = RequestMemory::of(&parts.extensions);
-    let caller = LocalClient::new(member, parts)?;
-    let observer = Observer { caller, prefix: concurrency::prefix(&request.name), leader: None, news: Vec::new() };
-    let news = futures::stream::try_unfold((member.clone(), observer), move |(member, mut observer)| {
-        let memory = memory.clone();
-        async move {
-            let caller = observer.caller.clone();
-            match caller.with_deadline(observer.next()).await {
-                Ok(response) => {
-                    let permit = memory.hold(response.encoded_len()).await;
-                    Ok(Some((permit.with(grpc::encode(&response)), (member, observer))))
-                }
-                Err(status) if status.code() == Code::DeadlineExceeded => Err(status),
-                Err(_) if member.is_draining() => Err(Error::Stopped.into()),
-                // etcd ends the stream without an error if one of its own requests fails.
-                Err(_) => Ok(None),
-            }
-        }
-    });
-    Ok(grpc::respond(Body::grpc_stream(news)))
-}
-
-/// A client that observes an election. It receives each new leader and each new value.
-struct Observer {
-    caller: LocalClient,
-    prefix: Bytes,
-    /// The events of the leader's key, while there is a leader.
-    leader: Option<WatchEvents>,
-    /// Responses that are not sent yet, the newest first.
-    news: Vec<LeaderResponse>,
-}
-
-impl Observer {
-    async fn next(&mut self) -> Result<LeaderResponse, Status> {
-        loop {
-            if let Some(response) = self.news.pop() {
-                return Ok(response);
-            }
-            let Some(watcher) = &mut self.leader else { return self.find().await };
-            let WatchResponse { header, events, .. } = watcher.next().await?;
-            let values = events.iter().take_while(|event| event.r#type() != EventType::Delete).count();
-            if values < events.len() {
-                self.leader = None;
-            }
-            let to_response = |event: Event| LeaderResponse { header, kv: event.kv };
-            self.news = events.into_iter().take(values).map(to_response).rev().collect();
-        }
-    }
-
-    /// Returns the current leader. If there is none, waits for the next one.
-    async fn find(&mut self) -> Result<LeaderResponse, Status> {
-        let found = self.caller.range(&concurrency::first(&self.prefix)).await?;
-        let mut header = found.header.unwrap_or_default();
-        let kv = match found.kvs.into_iter().next() {
-            Some(kv) => kv,
-            None => {
-                let kv = self.first_put(header.revision).await?;
-                header.revision = kv.mod_revision;
-                kv
-            }
-        };
-        let (key, start_revision) = (kv.key.clone(), header.revision + 1);
-        self.leader = Some(self.caller.watch(WatchCreateRequest { key, start_revision, ..Default::default() }).await);
-        Ok(LeaderResponse { header: Some(header), kv: Some(kv) })
-    }
-
-    /// Waits for the first put under the prefix at or after this revision.
-    async fn first_put(&mut self, start_revision: i64) -> Result<KeyValue, Status> {
-        let range_end = concurrency::end(&self.prefix);
-        let create = WatchCreateRequest { key: self.prefix.clone(), range_end, start_revision, ..Default::default() };
-        let mut watcher = self.caller.watch(create).await;
-        loop {
-            let events = watcher.next().await?.events;
-            if let Some(put) = events.into_iter().find(|event| event.r#type() == EventType::Put) {
-                return Ok(put.kv.expect("an event has a record"));
-            }
-        }
-    }
 }

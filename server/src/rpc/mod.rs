@@ -14,6 +14,7 @@ mod lease;
 mod local_client;
 mod lock;
 mod maintenance;
+mod observe;
 mod quotas;
 mod reflection;
 mod rights;
@@ -184,7 +185,7 @@ fn serve(member: &Member, request: Request) -> BoxFuture<'_, Response> {
         "/v3electionpb.Election/Campaign" => answer(election::campaign(member, request)),
         "/v3electionpb.Election/Proclaim" => call.answer(election::proclaim(member, request)),
         "/v3electionpb.Election/Leader" => call.answer(election::leader(member, request)),
-        "/v3electionpb.Election/Observe" => answer(election::observe(member, request)),
+        "/v3electionpb.Election/Observe" => answer(observe::observe(member, request)),
         "/v3electionpb.Election/Resign" => call.answer(election::resign(member, request)),
         forebay_proto::quotas::HOLD => call.answer(quotas::hold(member, request)),
         "/etcdserverpb.Auth/AuthEnable" => call.answer(auth::enable(member, request)),

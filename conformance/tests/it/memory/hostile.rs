@@ -5,7 +5,7 @@ use forebay_loadtest::{
     abuse::{self, Abuse, AbuserResponses},
     client, raw,
 };
-use forebay_proto::etcdserverpb::request_op::Request;
+use forebay_proto::{etcdserverpb::request_op::Request, v3electionpb::LeaderRequest};
 use prost::Message as _;
 use tokio::{sync::watch, time::sleep};
 
@@ -127,9 +127,14 @@ async fn floods_do_not_exceed_the_memory_limit() -> anyhow::Result<()> {
         let get = RangeRequest { key: "short".into(), ..Default::default() }.encode_to_vec();
         let watch = WatchRequest { request_union: Some(RequestUnion::CreateRequest(watch_jobs(1))) }.encode_to_vec();
         let list = all_jobs().encode_to_vec();
-        for (calls, path, request) in
-            [(30_000, raw::RANGE, get), (3000, raw::RANGE_STREAM, list), (3000, "/etcdserverpb.Watch/Watch", watch)]
-        {
+        put_all(&kv, ["election/1".to_owned()].into_iter(), 1 << 20).await?;
+        let observe = LeaderRequest { name: "election".into() }.encode_to_vec();
+        for (calls, path, request) in [
+            (30_000, raw::RANGE, get),
+            (3000, raw::RANGE_STREAM, list),
+            (3000, "/etcdserverpb.Watch/Watch", watch),
+            (1000, "/v3electionpb.Election/Observe", observe),
+        ] {
             // The member may stop reading.
             let connection = tokio::time::timeout(DURATION, abuse::unread(&abused, calls, path, &request, true)).await;
             let connection = connection.ok().transpose()?;
