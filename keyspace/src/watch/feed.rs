@@ -164,7 +164,11 @@ impl Feeds {
         let feed = Feed { serial: self.serials, is_counted: !lasting, is_open: false, deferred: None };
         let before = self.of.insert(watcher, feed);
         assert!(before.is_none(), "a watcher has one feed at a time");
-        self.waiting.push_back(FeedRequest { feed_id, request, lasting });
+        let request = FeedRequest { feed_id, request, lasting };
+        if lasting {
+            return self.open(request);
+        }
+        self.waiting.push_back(request);
         self.open_next();
     }
 
@@ -176,7 +180,11 @@ impl Feeds {
         self.fed.retain(|(of, _)| *of != feed_id);
         self.progress.forget(watcher);
         if !is_open {
-            self.waiting.retain(|waiting| waiting.feed_id != feed_id);
+            // The request stays in the queue until many are outdated, so that not every call scans the queue.
+            if self.waiting.len() > 2 * self.of.len() {
+                let waiting = std::mem::take(&mut self.waiting);
+                self.waiting = waiting.into_iter().filter(|waiting| self.is_current(waiting.feed_id)).collect();
+            }
             return;
         }
         let unopened =
@@ -197,18 +205,29 @@ impl Feeds {
     }
 
     fn open_next(&mut self) {
-        while let Some(next) = self.waiting.iter().position(|next| next.lasting || self.open < OPEN_MAX) {
-            let next = self.waiting.remove(next).expect("it was found there");
-            let feed = self.of.get_mut(&next.feed_id.watcher).expect("who waits for a feed has one");
-            feed.is_open = true;
-            self.open += usize::from(feed.is_counted);
-            self.commands.push_back(FeedCommand::Open(next));
+        while self.open < OPEN_MAX
+            && let Some(next) = self.waiting.pop_front()
+        {
+            self.open(next);
         }
+    }
+
+    /// Opens a feed, unless it has ended meanwhile.
+    fn open(&mut self, request: FeedRequest) {
+        let FeedId { watcher, serial } = request.feed_id;
+        let Some(feed) = self.of.get_mut(&watcher).filter(|feed| feed.serial == serial) else { return };
+        feed.is_open = true;
+        self.open += usize::from(feed.is_counted);
+        self.commands.push_back(FeedCommand::Open(request));
+    }
+
+    fn is_current(&self, feed_id: FeedId) -> bool {
+        self.of.get(&feed_id.watcher).is_some_and(|feed| feed.serial == feed_id.serial)
     }
 
     pub(super) fn feed(&mut self, feed_id: FeedId, fed: FeedItem) {
         // The feed may have been closed while this item was on its way.
-        if self.of.get(&feed_id.watcher).is_some_and(|feed| feed.serial == feed_id.serial) {
+        if self.is_current(feed_id) {
             self.fed.push_back((feed_id, fed));
         }
     }
