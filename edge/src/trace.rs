@@ -27,6 +27,11 @@ use tonic::Code;
 
 use crate::{Api, Body, BoxError, Request, Response, Service, grpc};
 
+/// The limits for what a client's call adds to its span. Thousands of spans may wait for the collector.
+const NAME_LEN_MAX: usize = 256;
+/// W3C Trace Context requires that this much of `tracestate` is passed on.
+const TRACE_STATE_LEN_MAX: usize = 512;
+
 tokio::task_local! {
     /// The position of the current call in its trace.
     static PRESENT: TraceContext;
@@ -105,7 +110,11 @@ impl TracedApi {
 
     /// Begins the span of a call.
     fn begin(&self, request: &mut Request) -> Span {
-        let name = request.uri().path().trim_start_matches('/').to_owned();
+        let name = request.uri().path().trim_start_matches('/');
+        let name = name[..name.floor_char_boundary(NAME_LEN_MAX)].to_owned();
+        if request.headers().get("tracestate").is_some_and(|state| state.len() > TRACE_STATE_LEN_MAX) {
+            request.headers_mut().remove("tracestate");
+        }
         let mut attributes = vec![KeyValue::new("rpc.system", "grpc")];
         if let Some((service, method)) = name.split_once('/') {
             let [service, method] = [service, method].map(str::to_owned);
@@ -314,6 +323,20 @@ mod tests {
         let told = format!("00-0af7651916cd43dd8448eb211c80319c-{}-01", call.span_context.span_id());
         assert_eq!(passed_on["traceparent"], told);
         assert!(!passed_on.contains_key("tracestate"));
+    }
+
+    #[test]
+    fn a_span_keeps_neither_a_long_path_nor_a_long_trace_state() {
+        let (tracer, ended) = tracer(1.0);
+        let api = TracedApi::new(Api::new(ServiceWithChildSpans::default()), tracer);
+        let states = ["a=1".to_owned(), ["a", "b", "c"].map(|key| format!("{key}={}", "x".repeat(200))).join(",")];
+        for state in &states {
+            let request = ::http::Request::post("/x".repeat(8000)).header("traceparent", GIVEN);
+            drop(api.begin(&mut request.header("tracestate", state).body(Body::empty()).unwrap()));
+        }
+        let kept = |span: &SpanData| (span.name.len(), span.span_context.trace_state().header());
+        let kept: Vec<_> = ended.0.lock().iter().map(kept).collect();
+        assert_eq!(kept, [(NAME_LEN_MAX, "a=1".to_owned()), (NAME_LEN_MAX, String::new())]);
     }
 
     #[tokio::test]

@@ -9,6 +9,9 @@ use time::OffsetDateTime;
 
 use super::{Level, LogFormat};
 
+/// The most bytes of a text in a field. Names and keys that clients have sent can be as long as a request.
+const TEXT_MAX: usize = 8 << 10;
+
 /// The value of a field.
 pub(super) enum Value<'a> {
     Text(&'a str),
@@ -77,9 +80,12 @@ impl Line {
         let _ = match value {
             Value::Text(text) => {
                 self.text.push('"');
-                escape(&mut self.text, text);
-                self.text.push('"');
-                Ok(())
+                let (shown, rest) = text.split_at(text.floor_char_boundary(TEXT_MAX));
+                escape(&mut self.text, shown);
+                match rest.len() {
+                    0 => write!(self.text, "\""),
+                    len => write!(self.text, "... ({len} more bytes)\""),
+                }
             }
             Value::Bool(value) => write!(self.text, "{value}"),
             Value::Int(value) => write!(self.text, "{value}"),
@@ -166,6 +172,14 @@ mod tests {
         ] {
             assert_eq!(timestamp(micros), text);
         }
+    }
+
+    #[test]
+    fn a_very_long_text_is_cut() {
+        let mut line = Line::new(LogFormat::Json, Level::Warn, None, false);
+        line.field("user", Value::Text(&"€".repeat(500_000)));
+        let line: serde_json::Value = serde_json::from_str(&line.finish()).unwrap();
+        assert_eq!(line["user"], "€".repeat(2730) + "... (1491810 more bytes)");
     }
 
     #[test]
