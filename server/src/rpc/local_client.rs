@@ -31,9 +31,15 @@ impl LocalClient {
         for name in ["grpc-timeout", "grpc-encoding", header::CONTENT_LENGTH.as_str()] {
             headers.remove(name);
         }
-        // The responses stay in this process, so they do not count towards the memory limit of the client's request.
+        // The responses stay in this process, so by default they do not count as memory of the client's request.
         extensions.remove::<RequestMemory>();
         Ok(LocalClient { member: member.clone(), headers, extensions, deadline })
+    }
+
+    /// Makes long responses count towards this memory for as long as any of their keys or values exists.
+    pub(super) fn using(mut self, memory: RequestMemory) -> LocalClient {
+        self.extensions.insert(memory);
+        self
     }
 
     pub(super) fn member(&self) -> &Member {

@@ -1,101 +1,87 @@
 //! Observe of the Election service: a stream of each new leader and each new value.
+//!
+//! One put wakes all observers. So the watches and ranges that they make reserve memory before they copy a value, as if
+//! the client had made them, and each response keeps the reservation of its source.
 
-use std::{pin::pin, task::Poll};
+use std::time::Duration;
 
 use bytes::Bytes;
-use forebay_edge::{Body, Request, Response, grpc, listener::RequestMemory};
+use forebay_edge::{
+    Body, Request, Response, grpc,
+    listener::{RequestMemory, with_guard},
+};
 use forebay_proto::{
     Error,
     etcdserverpb::{WatchCreateRequest, WatchResponse},
     mvccpb::{Event, KeyValue, event::EventType},
     v3electionpb::{LeaderRequest, LeaderResponse},
 };
-use prost::Message as _;
-use tokio::sync::{Semaphore, SemaphorePermit};
-use tokio_util::task::AbortOnDropHandle;
 use tonic::{Code, Status};
 
 use super::{
     concurrency,
     local_client::{LocalClient, WatchEvents},
 };
-use crate::member::{Member, task_failed};
+use crate::member::Member;
 
-/// Limits the observers that have copied a value, but have no memory for it yet. The size is known only from the copy,
-/// and one put wakes all observers.
-static COPY_TURNS: Semaphore = Semaphore::const_new(8);
+/// The pause before an observer reads the leader again, if there was no memory for its value.
+const MEMORY_PAUSE: Duration = Duration::from_secs(1);
 
 pub(super) async fn observe(member: &Member, request: Request) -> Result<Response, Status> {
     let (parts, request) = grpc::unary::<LeaderRequest>(request, member.config().max_message_bytes()).await?;
     let memory = RequestMemory::of(&parts.extensions);
-    let caller = LocalClient::new(member, parts)?;
-    let observer = Observer { caller, memory, prefix: concurrency::prefix(&request.name), leader: None };
-    let messages = futures::stream::try_unfold(observer, |mut observer| async move {
-        // A task gives its turn back even if the client does not read, and this stream is therefore not polled.
-        let next = async move { Ok(observer.next_messages().await?.map(|messages| (messages, observer))) };
-        AbortOnDropHandle::new(tokio::spawn(next)).await.map_err(task_failed)?
-    });
-    Ok(grpc::respond(Body::grpc_stream(messages)))
-}
-
-/// Polls `work` only during one of the [`COPY_TURNS`]. Returns the turn in which it has finished.
-async fn in_turns<T>(work: impl Future<Output = T>) -> (T, SemaphorePermit<'static>) {
-    let mut work = pin!(work);
-    loop {
-        let turn = COPY_TURNS.acquire().await.expect("the semaphore is never closed");
-        if let Poll::Ready(result) = futures::poll!(&mut work) {
-            return (result, turn);
+    let caller = LocalClient::new(member, parts)?.using(memory);
+    let observer = Observer { caller, prefix: concurrency::prefix(&request.name), leader: None, news: Vec::new() };
+    let news = futures::stream::try_unfold(observer, |mut observer| async move {
+        let caller = observer.caller.clone();
+        match caller.with_deadline(observer.next()).await {
+            Ok(response) => Ok(Some((with_guard(grpc::encode(&response), response), observer))),
+            Err(status) if status.code() == Code::DeadlineExceeded => Err(status),
+            Err(_) if caller.member().is_draining() => Err(Error::Stopped.into()),
+            // etcd ends the stream without an error if one of its own requests fails.
+            Err(_) => Ok(None),
         }
-        drop(turn);
-        futures::pending!();
-    }
+    });
+    Ok(grpc::respond(Body::grpc_stream(news)))
 }
 
-/// A client that observes an election.
+/// A client that observes an election. It receives each new leader and each new value.
 struct Observer {
     caller: LocalClient,
-    memory: RequestMemory,
     prefix: Bytes,
     /// The events of the leader's key, while there is a leader.
     leader: Option<WatchEvents>,
+    /// Responses that are not sent yet, the newest first.
+    news: Vec<LeaderResponse>,
 }
 
 impl Observer {
-    /// The next messages of the stream, or `None` at its end.
-    async fn next_messages(&mut self) -> Result<Option<Bytes>, Status> {
-        let caller = self.caller.clone();
-        let (news, _turn) = in_turns(caller.with_deadline(self.news())).await;
-        let news = match news {
-            Ok(news) => news,
-            Err(status) if status.code() == Code::DeadlineExceeded => return Err(status),
-            Err(_) if caller.member().is_draining() => return Err(Error::Stopped.into()),
-            // etcd ends the stream without an error if one of its own requests fails.
-            Err(_) => return Ok(None),
-        };
-        let permit = self.memory.hold(news.iter().map(LeaderResponse::encoded_len).sum()).await;
-        let messages: Vec<Bytes> = news.into_iter().map(|response| grpc::encode(&response)).collect();
-        Ok(Some(permit.with(messages.concat().into())))
-    }
-
-    /// Waits for at least one response.
-    async fn news(&mut self) -> Result<Vec<LeaderResponse>, Status> {
+    async fn next(&mut self) -> Result<LeaderResponse, Status> {
         loop {
-            let Some(watcher) = &mut self.leader else { return Ok(vec![self.find().await?]) };
+            if let Some(response) = self.news.pop() {
+                return Ok(response);
+            }
+            let Some(watcher) = &mut self.leader else { return self.find().await };
             let WatchResponse { header, events, .. } = watcher.next().await?;
             let values = events.iter().take_while(|event| event.r#type() != EventType::Delete).count();
             if values < events.len() {
                 self.leader = None;
             }
-            if values > 0 {
-                let to_response = |event: Event| LeaderResponse { header, kv: event.kv };
-                return Ok(events.into_iter().take(values).map(to_response).collect());
-            }
+            let to_response = |event: Event| LeaderResponse { header, kv: event.kv };
+            self.news = events.into_iter().take(values).map(to_response).rev().collect();
         }
     }
 
     /// Returns the current leader. If there is none, waits for the next one.
     async fn find(&mut self) -> Result<LeaderResponse, Status> {
-        let found = self.caller.range(&concurrency::first(&self.prefix)).await?;
+        let found = loop {
+            match self.caller.range(&concurrency::first(&self.prefix)).await {
+                Err(status) if Error::TooManyRequests.matches(&status) && !self.caller.member().is_draining() => {
+                    tokio::time::sleep(MEMORY_PAUSE).await;
+                }
+                found => break found?,
+            }
+        };
         let mut header = found.header.unwrap_or_default();
         let kv = match found.kvs.into_iter().next() {
             Some(kv) => kv,
