@@ -26,8 +26,8 @@ pub fn value_length(put: &PutRequest) -> usize {
 
 /// Reads the next line into `text`. Returns `false` at the end. A line that is too long is cut, so it is not valid JSON.
 ///
-/// Events that cannot be read are returned as missed requests. A full disk or a killed tap leaves an incomplete line, to
-/// which the next tap may have appended its first event. Earlier releases also wrote long keys in full.
+/// Events that cannot be read are returned as missed requests. A full disk or a killed tap leaves an incomplete line,
+/// to which the next tap may have appended its first event. Earlier releases also wrote long keys in full.
 pub fn read_line(lines: &mut impl BufRead, text: &mut String) -> io::Result<bool> {
     let mut bytes = Vec::new();
     let len = lines.take(LINE_MAX).read_until(b'\n', &mut bytes)?;

@@ -1,7 +1,7 @@
 //! Lets Kubernetes compact a member whose memory is full.
 //!
-//! Before each compaction, an API server claims it with a write. If that were refused like other new data, nothing would
-//! ever free the history that fills the memory.
+//! Before each compaction, an API server claims it with a write. If that were refused like other new data, nothing
+//! would ever free the history that fills the memory.
 
 use std::time::{Duration, Instant};
 

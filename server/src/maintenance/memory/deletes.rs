@@ -86,8 +86,8 @@ pub(super) struct DeleteBudget {
 }
 
 impl DeleteBudget {
-    /// Starts again after a compaction. It also does so if the counted deletes have had no effect, because then there is
-    /// nothing to compact.
+    /// Starts again after a compaction. It also does so if the counted deletes have had no effect, because then there
+    /// is nothing to compact.
     fn renew(&mut self, compacted_revision: i64, revision: i64, now: Instant) {
         let is_settled = self.spent_at.is_some_and(|at| now >= at + APPLIED_WITHIN);
         if compacted_revision > self.compacted_revision || (revision <= compacted_revision && is_settled) {
