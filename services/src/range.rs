@@ -50,13 +50,18 @@ const PIECE_BYTES: usize = 128 << 10;
 const LOADED_BYTES_MAX: usize = 64 << 10;
 
 /// Loads the values of a small result that are not in memory, and of one that is sorted by value.
-pub async fn load_at_once(reader: &Reader, mut result: RangeResult) -> Result<RangeResult, Status> {
-    let is_small = || result.encoded_len(&ResponseHeader::default()) <= LOADED_BYTES_MAX;
-    if !result.is_cold() || !(result.is_unsorted() || is_small()) {
-        return Ok(result);
-    }
+///
+/// `check_memory` gets their size when the read has its turn at the disk. They then take memory until the client reads.
+pub async fn load_at_once(
+    reader: &Reader,
+    mut result: RangeResult,
+    check_memory: impl FnOnce(usize) -> Result<(), Error> + Send + 'static,
+) -> Result<RangeResult, Status> {
+    let len = result.is_cold().then(|| result.encoded_len(&ResponseHeader::default()));
+    let Some(len) = len.filter(|len| result.is_unsorted() || *len <= LOADED_BYTES_MAX) else { return Ok(result) };
     let (reader, is_unsorted) = (reader.clone(), result.is_unsorted());
     let load = move || {
+        check_memory(len)?;
         result.load().map_err(value_error_status)?;
         if !is_unsorted {
             reader.keep(&result.kvs);

@@ -128,7 +128,7 @@ pub(super) async fn range(
     }
     Ok(match result {
         Ok(EvaluatedRange::Whole(result)) if result.cold.is_some() => {
-            match range::load_at_once(serving.reader.keyspace(), result).boxed().await {
+            match range::load_at_once(serving.reader.keyspace(), result, |_| Ok(())).boxed().await {
                 Ok(result) => ReadOutcome::answered(range::respond(result, &header(state), &memory)),
                 Err(_) => ReadOutcome::Pass(call, MirrorOutcome::Absent),
             }

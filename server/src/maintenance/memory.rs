@@ -62,6 +62,8 @@ const RESPONSE_PERCENT: u64 = 8;
 const SNAPSHOT_PERCENT: u64 = 110;
 /// The fastest growth that is expected, in bytes per millisecond. It decides how soon the next measurement is due.
 const GROWTH_MAX: u64 = 1 << 20;
+/// The bytes that reads may load between two measurements.
+const LOADED_UNMEASURED_MAX: u64 = 1 << 20;
 /// The bounds of the interval between two measurements, in milliseconds.
 const INTERVAL_MS_MIN: u64 = 5;
 const INTERVAL_MS_MAX: u64 = 100;
@@ -98,6 +100,8 @@ pub(crate) struct MemoryLimit {
     pressure: AtomicU8,
     /// The resident memory at the last measurement.
     used: AtomicU64,
+    /// See [`LOADED_UNMEASURED_MAX`].
+    loaded: AtomicU64,
     /// The memory that no eviction frees, as last measured. It is not measured while the process is small.
     keys: AtomicU64,
     /// The memory that an eviction can free, measured at the same times.
@@ -154,6 +158,16 @@ impl MemoryLimit {
     /// Returns true while the process is so close to its limit that it must begin no new work.
     pub(crate) fn is_exhausted(&self) -> bool {
         self.used.load(Ordering::Relaxed) >= self.part(REFUSE_PERCENT)
+    }
+
+    /// Fails if there is no memory to load this many bytes for a read. The threads that load can be faster than
+    /// [`GROWTH_MAX`], so they measure too.
+    pub(crate) fn check_load(&self, bytes: usize) -> Result<(), Error> {
+        if self.loaded.fetch_add(bytes as u64, Ordering::Relaxed) >= LOADED_UNMEASURED_MAX {
+            self.loaded.store(0, Ordering::Relaxed);
+            resident().inspect(|used| self.used.store(*used, Ordering::Relaxed));
+        }
+        if self.is_exhausted() { Err(Error::TooManyRequests) } else { Ok(()) }
     }
 
     /// Returns true while evictions alone can keep the process from slowing down.

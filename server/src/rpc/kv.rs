@@ -50,7 +50,10 @@ pub(super) async fn range(member: &Member, request: Request) -> Result<Response,
         measure(member, &range)?
     };
     drop(span);
-    let result = range::load_at_once(member.reader(), result).await?;
+    let result = match result.is_cold() {
+        true => range::load_at_once(member.reader(), result, memory_check(member, &parts)).await?,
+        false => result,
+    };
     member.auth().confirm(&caller)?;
     let response = format_args!("range_response_count:{}", result.kvs.len());
     read.end("read-only range ", &describe::Range(&range), &response);
@@ -62,6 +65,13 @@ pub(super) async fn range(member: &Member, request: Request) -> Result<Response,
             .map_err(range::value_error_status)?;
     }
     Ok(range::respond(result, &header, &memory))
+}
+
+/// Returns a check that refuses to load values for a client's read if memory has run out since it was accepted.
+/// Thousands of reads may have waited for the disk, and their short responses count towards no budget.
+fn memory_check(member: &Member, parts: &Parts) -> impl FnOnce(usize) -> Result<(), Error> + Send + use<> {
+    let member = parts.extensions.get::<RequestMemory>().map(|_| member.clone());
+    move |bytes| member.map_or(Ok(()), |member| member.memory().check_load(bytes))
 }
 
 fn blocking_keys(member: &Member, range: &RangeRequest) -> Option<u64> {
@@ -137,8 +147,16 @@ where
         Ok(out.freeze())
     };
     if len <= SHORT {
-        let written = if is_cold { disk_threads::spawn(write).await.map_err(task_failed)? } else { write() };
-        return written.map(grpc::reply);
+        if !is_cold {
+            return write().map(grpc::reply);
+        }
+        // The response to a write must not be lost.
+        let check = matches!(effect, Effect::Read).then(|| memory_check(member, parts));
+        let checked_write = move || {
+            check.map_or(Ok(()), |check| check(len))?;
+            write()
+        };
+        return disk_threads::spawn(checked_write).await.map_err(task_failed)?.map(grpc::reply);
     }
     let (member, memory) = (member.clone(), RequestMemory::of(&parts.extensions));
     let written = stream::once(async move {
