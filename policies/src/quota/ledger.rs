@@ -16,7 +16,7 @@
 
 use std::{collections::BTreeMap, ops::ControlFlow};
 
-use super::{BudgetId, Objects, QuotaExceeded, Resource, Writes};
+use super::{BudgetId, Objects, QuotaExceeded, Resource, Writes, prefix_index::PrefixIndex};
 use crate::{Quota, policy::HardLimits, prefix};
 
 /// The usage of a budget.
@@ -45,6 +45,7 @@ pub enum QuotaDenial {
 #[derive(Clone, Debug, Default)]
 pub struct Ledger {
     quotas: Vec<Quota>,
+    index: PrefixIndex,
     budgets: BTreeMap<BudgetId, BudgetUsage>,
     /// The keys that pending requests write.
     keys: BTreeMap<Vec<u8>, PendingKey>,
@@ -113,7 +114,26 @@ impl PendingKey {
 impl Ledger {
     /// Creates a ledger with empty budgets.
     pub fn new(quotas: Vec<Quota>) -> Ledger {
-        Ledger { quotas, ..Ledger::default() }
+        Ledger { index: PrefixIndex::new(&quotas), quotas, ..Ledger::default() }
+    }
+
+    /// Returns true if this ledger counts the budgets of a quota, whatever its name and its limits.
+    pub fn counts(&self, quota: &Quota) -> bool {
+        self.quotas.iter().any(|own| own.has_budgets_of(quota))
+    }
+
+    /// Takes the stored usage of each quota that another ledger [counts](Ledger::counts).
+    pub fn copy_usage(&mut self, from: &Ledger) {
+        for (quota, spec) in self.quotas.iter().enumerate() {
+            let Some(source) = from.quotas.iter().position(|other| other.has_budgets_of(spec)) else { continue };
+            let first = |quota| BudgetId { quota, prefix: Vec::new() };
+            for (id, budget) in from.budgets.range(first(source)..first(source + 1)) {
+                if budget.stored != Usage::default() {
+                    self.budgets.entry(BudgetId { quota, prefix: id.prefix.clone() }).or_default().stored =
+                        budget.stored;
+                }
+            }
+        }
     }
 
     /// The quotas of this ledger.
@@ -255,7 +275,7 @@ impl Ledger {
 
     /// Returns true if a quota applies to the key.
     pub fn is_about(&self, key: &[u8]) -> bool {
-        self.quotas.iter().any(|quota| key.starts_with(&quota.prefix))
+        self.index.covers(key)
     }
 
     /// The stored usage of a budget.
@@ -290,8 +310,8 @@ impl Ledger {
         is_termination: bool,
     ) -> Result<(), QuotaDenial> {
         let grown = stored.is_none_or(|stored| size > stored);
-        for (index, quota) in self.quotas.iter().enumerate() {
-            let Some(prefix) = quota.budget(key) else { continue };
+        for id in self.budgets_of(key) {
+            let (quota, prefix) = (&self.quotas[id.quota], &id.prefix);
             if !grown && (quota.allow_updates || is_termination) {
                 continue;
             }
@@ -300,7 +320,7 @@ impl Ledger {
                 let used = stored.unwrap_or(0);
                 return Err(QuotaDenial::Refused(quota.exceeded(Resource::ObjectBytes, prefix, used, hard, size)));
             }
-            let used = self.used(&BudgetId { quota: index, prefix: prefix.to_vec() });
+            let used = self.used(&id);
             if let Some((resource, used, hard)) = quota.first_exceeded(&used).filter(|_| !grown) {
                 return Err(QuotaDenial::Refused(quota.exceeded(resource, prefix, used, hard, 0)));
             }
@@ -378,9 +398,6 @@ impl Ledger {
 
     /// Records a change of a stored object.
     fn change(&mut self, key: &[u8], now: Option<u64>, change: impl Fn(&mut Usage)) {
-        if !self.is_about(key) {
-            return;
-        }
         self.each_budget(key, |budget| change(&mut budget.stored));
         if self.keys.contains_key(key) {
             self.change_key(key, |state| state.stored = now);
@@ -419,9 +436,10 @@ impl Ledger {
         }
     }
 
-    fn budgets_of(&self, key: &[u8]) -> impl Iterator<Item = BudgetId> + use<> {
-        let ids = self.quotas.iter().enumerate().filter_map(|(quota, spec)| {
-            let prefix = spec.budget(key)?.to_vec();
+    /// The budgets that a key belongs to, in the order of their quotas.
+    pub fn budgets_of(&self, key: &[u8]) -> impl Iterator<Item = BudgetId> + use<> {
+        let ids = self.index.quotas_of(key).into_iter().filter_map(|quota| {
+            let prefix = self.quotas[quota].budget(key)?.to_vec();
             Some(BudgetId { quota, prefix })
         });
         ids.collect::<smallvec::SmallVec<[BudgetId; 2]>>().into_iter()

@@ -15,6 +15,7 @@
 
 mod kubernetes_write;
 mod ledger;
+mod prefix_index;
 mod termination;
 mod writes;
 
@@ -84,6 +85,11 @@ impl Quota {
         let own = &key[..self.prefix.len()];
         // A key with fewer slashes belongs to its own folder, or to the prefix of the quota.
         Some(self.per.map_or(own, |depth| prefix::folder(key, depth)).max(own))
+    }
+
+    /// Returns true if both quotas divide the same keys into the same budgets.
+    pub fn has_budgets_of(&self, other: &Quota) -> bool {
+        self.per == other.per && self.prefix == other.prefix
     }
 
     /// Creates the error for an exceeded budget of this quota.

@@ -448,3 +448,36 @@ fn no_key_is_in_two_ranges_of_quotas() {
     assert_eq!(of(&["/b/c/", "/a/b/", "/ab/", "/a/", "/b/c/d/", "/a/", "/a/b/c/"]), expected);
     assert_eq!(of(&["/a/", "", "/b/"]), [prefix::range(b"")]);
 }
+
+#[test]
+fn a_key_has_the_budgets_of_exactly_the_quotas_with_its_prefixes() {
+    let mut random = StdRng::seed_from_u64(1);
+    let mut text = || (0..random.random_range(0..6)).map(|_| ['a', 'b', '/'][random.random_range(0..3)]).collect();
+    for count in 0..60 {
+        let prefixes: Vec<String> = (0..count).map(|_| text()).collect();
+        let ledger = Ledger::new(prefixes.iter().map(|prefix| quota(prefix, None, objects(1))).collect());
+        for key in (0..50).map(|_| text()) {
+            let expected: Vec<usize> = (0..count).filter(|at| key.starts_with(&prefixes[*at])).collect();
+            let found: Vec<usize> = ledger.budgets_of(key.as_bytes()).map(|id| id.quota).collect();
+            assert_eq!(ledger.is_about(key.as_bytes()), !expected.is_empty());
+            assert_eq!(found, expected, "{key} in {prefixes:?}");
+        }
+    }
+}
+
+#[test]
+fn copied_usage_equals_a_new_count() {
+    let filled = |quotas: &[Quota]| {
+        let mut store = Store::new(quotas);
+        ["/a/x/1", "/a/x/1", "/a/y/1", "/b/1", "/c/1"].iter().for_each(|key| store.put(key.as_bytes(), 10));
+        store.ledger
+    };
+    let before = filled(&[quota("/c/", None, objects(1)), quota("/a/", Some(3), objects(1))]);
+    let quotas = [quota("/a/", None, objects(5)), quota("/a/", Some(3), objects(9)), quota("/b/", None, objects(1))];
+    let added: Vec<Quota> = quotas.iter().filter(|quota| !before.counts(quota)).cloned().collect();
+    assert_eq!(added, [quotas[0].clone(), quotas[2].clone()]);
+    let mut copied = Ledger::new(quotas.to_vec());
+    copied.copy_usage(&before);
+    copied.copy_usage(&filled(&added));
+    assert_eq!(copied.budgets().collect::<Vec<_>>(), filled(&quotas).budgets().collect::<Vec<_>>());
+}

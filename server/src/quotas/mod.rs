@@ -118,30 +118,31 @@ impl Quotas {
         }
     }
 
-    /// Counts the usage again if the quotas have changed. Call this after a batch was applied.
+    /// Takes over quotas that have changed. Call this after a batch was applied. Only new budgets are counted, because
+    /// all writes wait meanwhile.
     pub(crate) fn refresh(&self, keyspace: &Keyspace) {
         if !self.outdated.swap(false, Ordering::Relaxed) {
             return;
         }
         let quotas = recorded(&keyspace.snapshot());
-        if quotas != self.state.lock().ledger.quotas() {
-            self.count(keyspace, quotas);
+        let state = self.state.lock();
+        if quotas == state.ledger.quotas() {
+            return;
         }
+        let added = quotas.iter().filter(|quota| !state.ledger.counts(quota)).cloned().collect();
+        let mut ledger = Ledger::new(quotas);
+        ledger.copy_usage(&state.ledger);
+        drop(state);
+        ledger.copy_usage(&count(keyspace, added));
+        self.replace(keyspace, ledger);
     }
 
     /// Reads the quotas from a keyspace, and counts the usage.
     pub(crate) fn reload(&self, keyspace: &Keyspace) {
-        self.count(keyspace, recorded(&keyspace.snapshot()));
+        self.replace(keyspace, count(keyspace, recorded(&keyspace.snapshot())));
     }
 
-    fn count(&self, keyspace: &Keyspace, quotas: Vec<Quota>) {
-        let mut ledger = Ledger::new(quotas);
-        for range in quota::ranges(ledger.quotas()) {
-            keyspace.for_each_version(&range, &mut |version, is_newest| match version.is_tombstone() || !is_newest {
-                true => ledger.keep(version.key(), version.size()),
-                false => ledger.put(version.key(), None, version.size()),
-            });
-        }
+    fn replace(&self, keyspace: &Keyspace, ledger: Ledger) {
         self.any.store(!ledger.quotas().is_empty(), Ordering::Release);
         let mut state = self.state.lock();
         let before = std::mem::replace(&mut state.ledger, ledger);
@@ -219,6 +220,18 @@ impl Quotas {
     fn any(&self) -> bool {
         self.any.load(Ordering::Acquire)
     }
+}
+
+/// Counts the usage of these quotas.
+fn count(keyspace: &Keyspace, quotas: Vec<Quota>) -> Ledger {
+    let mut ledger = Ledger::new(quotas);
+    for range in quota::ranges(ledger.quotas()) {
+        keyspace.for_each_version(&range, &mut |version, is_newest| match version.is_tombstone() || !is_newest {
+            true => ledger.keep(version.key(), version.size()),
+            false => ledger.put(version.key(), None, version.size()),
+        });
+    }
+    ledger
 }
 
 /// The quotas of all policies, ordered by key, up to the maximum number.

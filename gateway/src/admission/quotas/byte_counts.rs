@@ -208,11 +208,11 @@ impl MirroredUsage {
 
     /// Records the bytes that the upstream frees when it compacts the revision of a change.
     fn supersede(&mut self, version: &Version, before: Option<u64>) {
-        let budgets = self.quotas.iter().filter_map(|quota| quota.budget(version.key()));
+        let budgets = self.ledger.budgets_of(version.key()).map(|id| id.prefix);
         // The budgets that contain this budget's prefix are the budgets of the key, so the longest one is enough.
-        if let Some(longest) = budgets.max_by_key(|budget| budget.len()) {
+        if let Some(longest) = budgets.max_by_key(Vec::len) {
             let tombstone = if version.is_tombstone() { version.size() } else { 0 };
-            self.superseded.add(version.mod_revision(), longest, before.unwrap_or(0) + tombstone);
+            self.superseded.add(version.mod_revision(), &longest, before.unwrap_or(0) + tombstone);
         }
     }
 
