@@ -15,7 +15,7 @@ use crate::{
     cold::{ColdValues, ReadError, ValueError},
     record::{RecordForm, Version},
     shared::SharedKeyspace,
-    tree::{Direction, Tree},
+    tree::{Direction, ScanRevision, Tree},
 };
 
 /// Maximum number of changes that a count at a past revision undoes. The history is locked while they are collected.
@@ -118,13 +118,13 @@ impl<'s> Snapshot<'s> {
     /// during the calls, so `visit` should only clone the version and return.
     pub fn scan(&self, range: &KeyRange, at: i64, visit: &mut dyn FnMut(&Version) -> ControlFlow<()>) {
         self.record_read_at(at);
-        self.tree.scan(range, at, Direction::Ascending, visit);
+        self.tree.scan(range, self.scan_revision(at), Direction::Ascending, visit);
     }
 
     /// Does the same as [`Snapshot::scan`] in descending order.
     pub fn scan_back(&self, range: &KeyRange, at: i64, visit: &mut dyn FnMut(&Version) -> ControlFlow<()>) {
         self.record_read_at(at);
-        self.tree.scan(range, at, Direction::Descending, visit);
+        self.tree.scan(range, self.scan_revision(at), Direction::Descending, visit);
     }
 
     /// The number of keys that are in these ranges now. A key counts once for each range that has it.
@@ -153,7 +153,7 @@ impl<'s> Snapshot<'s> {
             }
         }
         let mut count = 0;
-        self.tree.scan(range, at, Direction::Ascending, &mut |_| {
+        self.scan(range, at, &mut |_| {
             count += 1;
             ControlFlow::Continue(())
         });
@@ -173,6 +173,10 @@ impl<'s> Snapshot<'s> {
                 _ => count,
             }
         })
+    }
+
+    fn scan_revision(&self, main: i64) -> ScanRevision {
+        ScanRevision { main, is_current: main == self.revision }
     }
 
     fn record_read_at(&self, at: i64) {

@@ -86,7 +86,9 @@ pub fn range(snapshot: &Snapshot<'_>, request: &RangeRequest) -> Result<RangeRes
                 ControlFlow::Continue(())
             });
             let mut selection = Selection { kvs: first.kvs, more: false, total: Some(total) };
-            sort(&mut selection, target, is_descending);
+            if order != Order::Keys {
+                sort(&mut selection, target, is_descending);
+            }
             selection
         }
     };

@@ -66,6 +66,14 @@ pub(crate) enum Direction {
     Descending,
 }
 
+/// The revision at which a scan reads.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ScanRevision {
+    pub(crate) main: i64,
+    /// True if it is the revision of the tree. The counts of live keys then let the scan skip deleted keys.
+    pub(crate) is_current: bool,
+}
+
 /// Selects keys with `lower <= key < upper`. `None` means no bound.
 #[derive(Clone, Copy, Debug)]
 struct Bounds<'k> {
@@ -112,20 +120,19 @@ impl Tree {
         }
     }
 
-    /// Calls `visit` for each version that a reader at main revision `at` sees, in the order of keys, until `visit`
-    /// breaks.
+    /// Calls `visit` for each version that a reader at `at` sees, in the order of keys, until `visit` breaks.
     ///
     /// A leaf is locked during the calls, so `visit` should only clone the version and return.
     pub(crate) fn scan(
         &self,
         range: &KeyRange,
-        at: i64,
+        at: ScanRevision,
         direction: Direction,
         visit: &mut dyn FnMut(&Version) -> ControlFlow<()>,
     ) {
         // The caller does not need to know if the visitor stopped early.
         let _ = match range {
-            KeyRange::Key(key) => match self.get(key, at) {
+            KeyRange::Key(key) => match self.get(key, at.main) {
                 Some(version) => visit(&version),
                 None => ControlFlow::Continue(()),
             },
@@ -285,7 +292,7 @@ fn bounds(range: &KeyRange) -> Bounds<'_> {
 fn scan(
     node: &Branch,
     bounds: Bounds<'_>,
-    at: i64,
+    at: ScanRevision,
     direction: Direction,
     visit: &mut dyn FnMut(&Version) -> ControlFlow<()>,
 ) -> ControlFlow<()> {
@@ -297,6 +304,7 @@ fn scan(
         };
         let bounds = bounds.below(index, first, last);
         match &node.children {
+            _ if at.is_current && node.live[index] == 0 => {}
             Children::Branches(branches) => scan(&branches[index], bounds, at, direction, visit)?,
             Children::Leaves(leaves) => {
                 let entries = leaves[index].read();
@@ -305,14 +313,14 @@ fn scan(
                     Direction::Ascending => {
                         for chains in chains.chunks(SCAN_LEN) {
                             let seen: SmallVec<[&Version; SCAN_LEN]> =
-                                chains.iter().filter_map(|chain| chain.live_at(at)).collect();
+                                chains.iter().filter_map(|chain| chain.live_at(at.main)).collect();
                             seen.into_iter().try_for_each(&mut *visit)?;
                         }
                     }
                     Direction::Descending => {
                         for chains in chains.rchunks(SCAN_LEN) {
                             let seen: SmallVec<[&Version; SCAN_LEN]> =
-                                chains.iter().rev().filter_map(|chain| chain.live_at(at)).collect();
+                                chains.iter().rev().filter_map(|chain| chain.live_at(at.main)).collect();
                             seen.into_iter().try_for_each(&mut *visit)?;
                         }
                     }

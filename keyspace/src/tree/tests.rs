@@ -53,11 +53,15 @@ impl Writer {
 }
 
 fn keys(tree: &Tree, range: &KeyRange, at: i64, direction: Direction) -> Vec<Vec<u8>> {
-    let mut keys = Vec::new();
-    tree.scan(range, at, direction, &mut |version| {
-        keys.push(version.key().to_vec());
-        ControlFlow::Continue(())
+    let [keys, without_skipping] = [true, false].map(|is_current| {
+        let mut keys = Vec::new();
+        tree.scan(range, ScanRevision { main: at, is_current }, direction, &mut |version| {
+            keys.push(version.key().to_vec());
+            ControlFlow::Continue(())
+        });
+        keys
     });
+    assert_eq!(keys, without_skipping);
     keys
 }
 
