@@ -6,6 +6,8 @@
 
 use std::fmt;
 
+use forebay_utl::table::COLUMN_WIDTH_MAX;
+
 use super::{
     Environment, Failure, FailureKind, Notice, Problem, file,
     go::quote,
@@ -248,7 +250,8 @@ pub fn print<S>(flags: &[Flag<S>], settings: &mut S, origins: &[Origin]) -> Stri
             (format!("{}: {}", flag.name, yaml_text(&value)), origin.to_string())
         })
         .collect();
-    let width = rows.iter().map(|(row, _)| row.chars().count()).max().unwrap_or(0);
+    let width =
+        rows.iter().map(|(row, _)| row.chars().count()).filter(|width| *width <= COLUMN_WIDTH_MAX).max().unwrap_or(0);
     rows.iter().map(|(row, origin)| format!("{row:width$}  # {origin}\n")).collect()
 }
 

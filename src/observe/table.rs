@@ -72,22 +72,7 @@ impl fmt::Display for Table {
         if !self.title.is_empty() {
             writeln!(f, "{}", self.title)?;
         }
-        let cells = |at: usize| self.rows.iter().map(move |row| row[at].as_str());
-        let numeric = |text: &str| text.starts_with(|c: char| c.is_ascii_digit() || c == '-');
-        let widths: Vec<_> = (self.head.iter().enumerate())
-            .map(|(at, head)| cells(at).chain([*head]).map(|cell| cell.chars().count()).max().unwrap_or(0))
-            .collect();
-        let right: Vec<_> = (0..self.head.len()).map(|at| !self.rows.is_empty() && cells(at).all(numeric)).collect();
-        let head: Vec<String> = self.head.iter().map(|&name| name.to_owned()).collect();
-        for row in std::iter::once(&head).chain(&self.rows) {
-            let mut line = String::new();
-            for (at, cell) in row.iter().enumerate() {
-                let width = widths[at];
-                line += &if right[at] { format!("{cell:>width$}  ") } else { format!("{cell:<width$}  ") };
-            }
-            writeln!(f, "{}", line.trim_end())?;
-        }
-        Ok(())
+        f.write_str(&forebay_utl::table::columns(&self.head, &self.rows))
     }
 }
 

@@ -1,5 +1,8 @@
 //! The output formats of results.
 
+/// A longer cell does not widen its column, because all rows would be padded to the longest key.
+pub const COLUMN_WIDTH_MAX: usize = 200;
+
 /// A result as a row of values, for all output formats of etcdutl.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Summary {
@@ -42,10 +45,7 @@ impl Summary {
 /// Formats a table with borders, as etcd's tools do: column names centred in capitals, values aligned right.
 #[must_use]
 pub fn boxed(head: &[&str], rows: &[Vec<String>]) -> String {
-    let width = |text: &str| text.chars().count();
-    let widths: Vec<usize> = (0..head.len())
-        .map(|at| rows.iter().map(|row| width(&row[at])).chain([width(head[at])]).max().unwrap_or(0))
-        .collect();
+    let widths: Vec<usize> = (0..head.len()).map(|at| width_of(head, rows, at, u16::MAX.into())).collect();
     let rule = |left: char, middle: char, right: char| {
         let lines: Vec<String> = widths.iter().map(|width| "─".repeat(width + 2)).collect();
         format!("{left}{}{right}\n", lines.join(&middle.to_string()))
@@ -60,14 +60,19 @@ pub fn boxed(head: &[&str], rows: &[Vec<String>]) -> String {
     out + &rule('└', '┴', '┘')
 }
 
+/// The width of a column, without the cells that are longer than `max`. `format!` cannot pad beyond `u16::MAX`.
+fn width_of(head: &[&str], rows: &[Vec<String>], at: usize, max: usize) -> usize {
+    let cells = rows.iter().map(|row| row[at].as_str()).chain([head[at]]);
+    cells.map(|cell| cell.chars().count()).filter(|width| *width <= max).max().unwrap_or(0)
+}
+
 /// Formats a table without borders. Numbers are aligned right, text is aligned left.
 #[must_use]
 pub fn columns(head: &[&str], rows: &[Vec<String>]) -> String {
-    let width = |text: &str| text.chars().count();
     let is_number = |text: &str| text.starts_with(|c: char| c.is_ascii_digit() || c == '-');
     let shape: Vec<(usize, bool)> = (0..head.len())
         .map(|at| {
-            let widest = rows.iter().map(|row| width(&row[at])).chain([width(head[at])]).max().unwrap_or(0);
+            let widest = width_of(head, rows, at, COLUMN_WIDTH_MAX);
             (widest, !rows.is_empty() && rows.iter().all(|row| is_number(&row[at])))
         })
         .collect();
@@ -118,6 +123,14 @@ mod tests {
                      │ 3636043224 │        6 │\n\
                      └────────────┴──────────┘\n";
         assert_eq!(facts.print(OutputFormat::Table), boxed);
+    }
+
+    #[test]
+    fn a_very_long_cell_is_complete_and_does_not_widen_its_column() {
+        let long = "k".repeat(70_000);
+        let rows = [vec!["a".into(), "7".into()], vec![long.clone(), "8".into()]];
+        assert_eq!(columns(&["KEY", "N"], &rows), format!("KEY  N\na    7\n{long}  8\n"));
+        assert!(boxed(&["KEY", "N"], &rows).contains(&format!("│   a │ 7 │\n│ {long} │ 8 │\n")));
     }
 
     #[test]

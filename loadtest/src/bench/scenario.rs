@@ -157,8 +157,9 @@ impl Default for LoadParameters {
 impl LoadParameters {
     /// Returns the key with this number.
     pub fn key(&self, number: u64) -> Bytes {
-        let width = self.key_size.saturating_sub(self.prefix.len());
-        Bytes::from(format!("{}{number:0width$}", self.prefix))
+        let digits = number.to_string();
+        let zeros = "0".repeat(self.key_size.saturating_sub(self.prefix.len() + digits.len()));
+        Bytes::from([&*self.prefix, &zeros, &digits].concat())
     }
 
     /// Returns the range of all keys under the prefix.
