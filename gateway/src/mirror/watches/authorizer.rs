@@ -25,7 +25,7 @@ use futures::{
 };
 use parking_lot::Mutex;
 use tokio::{
-    sync::watch,
+    sync::{Semaphore, watch},
     time::{self, Instant, MissedTickBehavior},
 };
 use tonic::{Code, Status};
@@ -46,6 +46,8 @@ const INTERVAL: Duration = Duration::from_millis(500);
 const HEARTBEAT_VALIDITY: Duration = HEARTBEAT.saturating_add(Duration::from_millis(100));
 /// The most ranges that are checked at once: as many as the rounds that begin together can take.
 const CHECKED_TOGETHER_MAX: usize = 2048;
+/// The most JWTs that are checked at once only because a heartbeat is late. Thousands would delay the next one too.
+const UNCONFIRMED_MAX: usize = 64;
 
 /// The permissions on which open streams depend, grouped by identity.
 #[derive(Default)]
@@ -98,6 +100,7 @@ impl WatchAuthorizer {
         let mut interval = time::interval(INTERVAL);
         interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut auth_revision = state.auth_revision.subscribe();
+        let turns = Semaphore::new(UNCONFIRMED_MAX);
         let (mut checks, mut is_checked) = (FuturesUnordered::new(), HashSet::new());
         loop {
             let confirmed = confirmed_revision(&state);
@@ -117,7 +120,7 @@ impl WatchAuthorizer {
             }
             // A token for which the upstream does not answer must not delay the checks of others.
             for identity in self.due(&state).into_iter().filter(|identity| is_checked.insert(identity.clone())) {
-                checks.push(self.check(&state, identity));
+                checks.push(self.check_in_turn(&state, identity, &turns));
             }
         }
     }
@@ -128,6 +131,17 @@ impl WatchAuthorizer {
         let all = self.0.lock();
         let due = all.iter().filter(|(_, rights)| revision.is_none() || rights.accepted_at != revision);
         due.map(|(identity, _)| identity.clone()).collect()
+    }
+
+    /// Like [`WatchAuthorizer::check`]. A JWT that was accepted before waits for a turn, and is not checked if a
+    /// heartbeat has confirmed it by then.
+    async fn check_in_turn(&self, state: &MirrorState, identity: CallerIdentity, turns: &Semaphore) -> CallerIdentity {
+        let accepted_at = self.0.lock().get(&identity).and_then(|rights| rights.accepted_at);
+        let _turn = OptionFuture::from(accepted_at.map(|_| turns.acquire())).await;
+        if accepted_at.is_some() && accepted_at == confirmed_revision(state).map(|(revision, _)| revision) {
+            return identity;
+        }
+        Box::pin(self.check(state, identity)).await
     }
 
     /// Checks the permissions of one token, and ends its streams if they are lost. Returns the token.

@@ -240,6 +240,33 @@ async fn a_list_goes_on_with_a_new_token_when_users_change() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn b33_a_late_heartbeat_does_not_cause_a_check_of_every_jwt() {
+    let setup = with_jwts().await;
+    let (users, all): (Vec<String>, _) = ((0..300).map(|number| format!("user{number}")).collect(), [KeyRange::all()]);
+    let rights: Vec<_> = users.iter().map(String::as_str).chain(["gateway"]).map(|user| (user, &all[..])).collect();
+    setup.etcd.enable_auth(&rights);
+    let mut streams = Vec::new();
+    for user in &users {
+        let mut stream = setup.watch(Some(&setup.etcd.token(user))).await;
+        assert!(stream.create(pb::WatchCreateRequest { key: "a".into(), ..Default::default() }).await.created);
+        streams.push(stream);
+    }
+    sleep(Duration::from_secs(2)).await;
+    let before = setup.etcd.calls("Txn");
+    setup.etcd.hold(true);
+    sleep(Duration::from_millis(1200)).await;
+    let checks = setup.etcd.calls("Txn") - before;
+    assert!((1..100).contains(&checks), "{checks}");
+    setup.etcd.set_jwt_revision(6);
+    setup.etcd.hold(false);
+    let changed = tokio::time::Instant::now();
+    for stream in &mut streams {
+        assert_eq!(stream.try_next().await.unwrap_err().0, 14);
+    }
+    assert!(changed.elapsed() <= Duration::from_secs(1), "{:?}", changed.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
 async fn b33_a_stream_outlives_its_jwt_until_users_or_roles_change() {
     let setup = with_jwts().await;
     let mut alice = setup.watch(Some(&setup.etcd.token("alice"))).await;
