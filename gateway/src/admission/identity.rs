@@ -105,8 +105,12 @@ impl IdentityRules {
 
 impl Identities {
     pub(crate) fn new(has_certificate_users: bool) -> Identities {
-        // By default, a full cache would not admit a token before it was used several times.
-        let users = Cache::builder().max_capacity(TOKENS_MAX).eviction_policy(EvictionPolicy::lru()).build();
+        let users = Cache::builder()
+            .max_capacity(TOKENS_MAX)
+            .weigher(|_, user: &Arc<str>| u32::try_from(1 + user.len() / NAME_BYTES_PER_TOKEN).unwrap_or(u32::MAX))
+            // By default, a full cache would not admit a token before it was used several times.
+            .eviction_policy(EvictionPolicy::lru())
+            .build();
         Identities { hasher: RandomState::new(), users, has_certificate_users }
     }
 
@@ -202,6 +206,8 @@ pub(crate) struct TokenId(u64);
 
 /// The number of tokens that are remembered. The most recently used ones stay.
 const TOKENS_MAX: u64 = 40_000;
+/// A token counts once more for every so many bytes in the name of its user.
+const NAME_BYTES_PER_TOKEN: usize = 256;
 
 #[cfg(test)]
 mod tests {
@@ -286,6 +292,15 @@ mod tests {
         };
         assert_eq!(listener("s3cret", Some(&token)).as_deref(), Some("admin"));
         assert_eq!((listener("guess", Some(&token)), listener("s3cret", None)), (None, None));
+    }
+
+    #[test]
+    fn tokens_with_a_long_user_name_take_limited_memory() {
+        let (identities, name) = (Identities::new(false), "n".repeat(30_000));
+        (0..2000).for_each(|index| identities.logged_in(&name, &format!("abc.{index}")));
+        identities.users.run_pending_tasks();
+        let bytes: usize = identities.users.iter().map(|(_, user)| user.len()).sum();
+        assert!((1 << 20..12 << 20).contains(&bytes), "{bytes}");
     }
 
     #[test]

@@ -23,7 +23,7 @@ use std::{
         Arc,
         atomic::{AtomicBool, Ordering},
     },
-    time::{Instant, SystemTime},
+    time::{Duration, Instant, SystemTime},
 };
 
 use forebay_edge::tls::TlsPeer;
@@ -198,6 +198,16 @@ impl Auth {
         let order = TreeOrder::of_cluster(version);
         if self.store.read().tree_order() != order {
             self.change(|store| store.set_tree_order(order));
+        }
+    }
+
+    /// Frees the combined permissions of users if they take more than this many bytes.
+    pub fn limit_cache(&self, bytes_max: usize) {
+        /// A waiting writer blocks readers, which may hold other locks. So only apply may wait without a limit.
+        const WAIT_MAX: Duration = Duration::from_millis(10);
+        let is_too_large = self.store.read().cache_bytes() > bytes_max;
+        if is_too_large && let Some(mut store) = self.store.try_write_for(WAIT_MAX) {
+            store.clear_cache();
         }
     }
 

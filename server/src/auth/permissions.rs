@@ -54,6 +54,11 @@ impl GrantedKeys {
         }
         Arc::new(GrantedKeys { read, write })
     }
+
+    /// The memory of both trees, without the keys.
+    pub fn bytes(&self) -> usize {
+        (self.read.nodes.capacity() + self.write.nodes.capacity()) * size_of::<Node>()
+    }
 }
 
 /// The keys from `begin` up to, but not including, `end`. An empty bound is greater than every key.

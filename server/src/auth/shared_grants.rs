@@ -33,6 +33,11 @@ impl SharedGrants {
         granted
     }
 
+    /// The memory of all combined permissions.
+    pub(super) fn bytes(&self) -> usize {
+        self.0.lock().values().filter_map(Weak::upgrade).map(|granted| granted.bytes()).sum()
+    }
+
     /// Forgets the permissions of all lists with a role, because the role has changed.
     pub(super) fn invalidate(&mut self, role: &[u8]) {
         self.0.get_mut().retain(|roles, _| roles.iter().all(|own| own.as_bytes() != role));

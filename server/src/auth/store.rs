@@ -84,6 +84,16 @@ impl AuthStore {
     /// Changes the order of permissions, because the cluster version has changed.
     pub fn set_tree_order(&mut self, tree_order: TreeOrder) {
         self.tree_order = tree_order;
+        self.clear_cache();
+    }
+
+    /// The memory of the combined permissions of all users. It grows with users times permissions.
+    pub fn cache_bytes(&self) -> usize {
+        self.shared.bytes()
+    }
+
+    /// Frees the combined permissions of all users. They are computed again when needed.
+    pub fn clear_cache(&mut self) {
         self.users.values_mut().for_each(|user| user.granted = OnceLock::new());
         self.shared = SharedGrants::default();
     }
@@ -322,12 +332,12 @@ impl AuthStore {
     }
 
     fn put_user(&mut self, user: User, ops: &mut Vec<BackendOp>) {
-        ops.push(BackendOp::Put(schema::user(&user)));
+        put_latest(ops, schema::user(&user));
         self.users.insert(user.name.clone(), CachedUser::new(user));
     }
 
     fn put_role(&mut self, role: Role, ops: &mut Vec<BackendOp>) {
-        ops.push(BackendOp::Put(schema::role(&role)));
+        put_latest(ops, schema::role(&role));
         for user in self.users.values_mut() {
             if user.record.roles.iter().any(|own| own.as_bytes() == &role.name[..]) {
                 user.granted = OnceLock::new();
@@ -342,6 +352,13 @@ impl AuthStore {
         self.revision += 1;
         ops.push(BackendOp::Put(schema::auth_revision(self.revision)));
     }
+}
+
+/// Adds a record to the changes of the db file, in place of its earlier versions. Each grant writes the whole record, so
+/// a batch of grants would otherwise take quadratic memory.
+fn put_latest(ops: &mut Vec<BackendOp>, record: schema::Value) {
+    ops.retain(|op| !matches!(op, BackendOp::Put(old) if old.bucket == record.bucket && old.key == record.key));
+    ops.push(BackendOp::Put(record));
 }
 
 /// Fails if a record is too large for the db file. Forebay members check this before they propose. An etcd member does

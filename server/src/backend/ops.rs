@@ -32,11 +32,12 @@ impl BackendOp {
         }
     }
 
-    /// The number of bytes of keys and values that this adds to the file. Other buckets are small and do not count.
+    /// The number of bytes of keys and values that this adds to the file.
     pub(super) fn bytes(&self) -> usize {
         match self {
             BackendOp::Batch(batch) => batch.changes.iter().map(|change| change.version.record().len()).sum(),
-            BackendOp::Compacted(_) | BackendOp::Put(_) | BackendOp::Delete { .. } => 0,
+            BackendOp::Put(value) => value.value.len(),
+            BackendOp::Compacted(_) | BackendOp::Delete { .. } => 0,
         }
     }
 }

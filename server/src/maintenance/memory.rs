@@ -185,6 +185,11 @@ impl MemoryLimit {
         self.unevictable() >= self.part(KEYS_FULL_PERCENT)
     }
 
+    /// The memory that a cache may keep. There is no limit while evictions can make room.
+    pub(crate) fn cache_bytes_max(&self) -> Option<usize> {
+        usize::try_from(self.part(RESPONSE_PERCENT)).ok().filter(|_| !self.has_spare())
+    }
+
     fn unevictable(&self) -> u64 {
         self.used.load(Ordering::Relaxed).saturating_sub(self.values.load(Ordering::Relaxed))
     }

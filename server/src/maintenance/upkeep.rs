@@ -118,8 +118,8 @@ fn checkpoint(
     member.propose_with_term(&Caller::nobody(), term, request, member.internal_deadline())
 }
 
-/// Ends requests that have waited too long, and removes expired tokens. Runs until the raft thread ends, because
-/// requests get responses until then.
+/// Ends requests that have waited too long, and removes expired tokens and cached permissions that do not fit. Runs
+/// until the raft thread ends, because requests get responses until then.
 pub(crate) async fn expire_waiters(member: Member) {
     let mut ticks = interval(TIMEOUT_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -129,6 +129,9 @@ pub(crate) async fn expire_waiters(member: Member) {
             let now = Instant::now();
             member.0.waiters.expire(now);
             member.auth().tokens().expire(now);
+            if let Some(bytes_max) = member.memory().cache_bytes_max() {
+                member.auth().limit_cache(bytes_max);
+            }
         }
     };
     tokio::select! {

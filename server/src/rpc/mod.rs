@@ -92,13 +92,17 @@ impl Service for Rpc {
 /// Returns true if the member has no memory for another call of this method.
 fn lacks_memory(member: &Member, path: &str) -> bool {
     /// With these methods, operators examine a member, and they or clients free memory.
-    const ALWAYS_SERVED: [&str; 9] = [
+    const ALWAYS_SERVED: [&str; 13] = [
         "/etcdserverpb.KV/DeleteRange",
         "/etcdserverpb.KV/Compact",
         "/etcdserverpb.Lease/LeaseRevoke",
         "/v3lockpb.Lock/Unlock",
         "/v3electionpb.Election/Resign",
         "/etcdserverpb.Auth/Authenticate",
+        "/etcdserverpb.Auth/UserDelete",
+        "/etcdserverpb.Auth/UserRevokeRole",
+        "/etcdserverpb.Auth/RoleDelete",
+        "/etcdserverpb.Auth/RoleRevokePermission",
         "/etcdserverpb.Maintenance/",
         "/etcdserverpb.Cluster/",
         "/grpc.health.v1.Health/Check",

@@ -275,3 +275,27 @@ fn a_store_loaded_from_the_file_grants_the_same_permissions() {
     assert_eq!(rights.read(&KeyRange::Key("b".into())), Ok(()));
     assert_eq!(rights.read(&KeyRange::Key("c".into())), Err(Error::PermissionDenied));
 }
+
+#[test]
+fn cleared_permissions_are_freed_and_computed_again() {
+    let mut fixture = Fixture::with_people();
+    assert_eq!(fixture.may_read("alice", "b"), Ok(()));
+    assert!(fixture.store.cache_bytes() > 0);
+    let granted = Arc::downgrade(fixture.store.granted("alice").unwrap());
+    fixture.store.clear_cache();
+    assert_eq!((granted.strong_count(), fixture.store.cache_bytes()), (0, 0));
+    assert_eq!(fixture.may_read("alice", "b"), Ok(()));
+}
+
+#[test]
+fn a_batch_of_grants_writes_the_role_once() {
+    let mut fixture = Fixture::default();
+    fixture.add_role("big").unwrap();
+    for key in ["a", "b", "c"] {
+        fixture.permit("big", permission(Type::Read, key, "")).unwrap();
+    }
+    let is_role = |op: &&BackendOp| matches!(op, BackendOp::Put(value) if value.bucket == schema::AUTH_ROLES);
+    let written: Vec<_> = fixture.ops.iter().filter(is_role).collect();
+    let latest = schema::role(fixture.store.role("big").unwrap());
+    assert!(matches!(written[..], [BackendOp::Put(value)] if *value == latest), "{written:?}");
+}

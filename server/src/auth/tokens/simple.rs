@@ -4,7 +4,7 @@
 //! used on that member for its TTL.
 
 use std::{
-    collections::{HashMap, VecDeque},
+    collections::{HashMap, HashSet, VecDeque},
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -36,6 +36,8 @@ struct Table {
     known: HashMap<Arc<str>, Token>,
     /// The times at which to check if a token has expired, ascending.
     due: VecDeque<(Instant, Arc<str>)>,
+    /// The users that have logged in. All tokens of a user share its name, which may be long.
+    users: HashSet<Arc<str>>,
 }
 
 #[derive(Debug)]
@@ -90,7 +92,9 @@ impl SimpleTokens {
         }
         let prefix: Arc<str> = prefix.into();
         let expiry = now + self.ttl;
-        let given = table.known.insert(Arc::clone(&prefix), Token { user: user.into(), index, expiry });
+        let user = table.users.get(user).cloned().unwrap_or_else(|| user.into());
+        table.users.insert(Arc::clone(&user));
+        let given = table.known.insert(Arc::clone(&prefix), Token { user, index, expiry });
         if given.is_none() {
             table.due.push_back((expiry, prefix));
         }
@@ -114,7 +118,10 @@ impl SimpleTokens {
 
     /// Removes the tokens of a user.
     pub fn revoke(&self, user: &str) {
-        self.table.lock().known.retain(|_, token| *token.user != *user);
+        let mut table = self.table.lock();
+        if let Some(user) = table.users.take(user) {
+            table.known.retain(|_, token| !Arc::ptr_eq(&token.user, &user));
+        }
     }
 
     /// Removes all tokens.
@@ -124,7 +131,7 @@ impl SimpleTokens {
 
     /// Removes expired tokens.
     pub fn expire(&self, now: Instant) {
-        let Table { known, due } = &mut *self.table.lock();
+        let Table { known, due, .. } = &mut *self.table.lock();
         while let Some((_, prefix)) = due.pop_front_if(|(at, _)| *at <= now) {
             match known.get(&prefix).map(|token| token.expiry) {
                 Some(expiry) if expiry > now => due.push_back((expiry, prefix)),
@@ -153,6 +160,15 @@ mod tests {
         let (tokens, now) = (SimpleTokens::new(Duration::MAX), start());
         tokens.assign("alice", "abc", 7, now);
         assert_eq!(tokens.find("abc.7", now + TTL * 1_000_000), user("alice"));
+    }
+
+    #[test]
+    fn the_tokens_of_a_user_share_its_name() {
+        let (tokens, now) = (SimpleTokens::new(TTL), start());
+        tokens.assign("alice", "abc", 7, now);
+        tokens.assign("alice", "abd", 8, now);
+        let found = [tokens.find("abc.7", now), tokens.find("abd.8", now)];
+        assert!(matches!(&found, [TokenLookup::User(a), TokenLookup::User(b)] if Arc::ptr_eq(a, b)), "{found:?}");
     }
 
     #[test]

@@ -19,20 +19,34 @@ const INTERVAL_MIN: Duration = Duration::from_secs(1);
 impl MemoryLimit {
     /// Returns true if new data is refused, but this txn is an exception.
     pub(crate) fn admits_compaction_claim(&self, txn: &TxnRequest) -> bool {
-        if self.check_room().is_ok() || !is_claim(txn) {
-            return false;
-        }
-        let mut claimed_at = self.compaction_claimed_at.lock();
-        let is_due = claimed_at.is_none_or(|at| at.elapsed() >= INTERVAL_MIN);
-        if is_due {
-            *claimed_at = Some(Instant::now());
-        }
-        is_due
+        self.check_room().is_err() && is_claim(txn) && take_turn(&mut self.compaction_claimed_at.lock(), Instant::now())
     }
+}
+
+/// Returns true, and records the claim, if the last one is old enough.
+fn take_turn(claimed_at: &mut Option<Instant>, now: Instant) -> bool {
+    let is_due = claimed_at.is_none_or(|at| now >= at + INTERVAL_MIN);
+    if is_due {
+        *claimed_at = Some(now);
+    }
+    is_due
 }
 
 fn is_claim(txn: &TxnRequest) -> bool {
     let [RequestOp { request: Some(Request::RequestPut(put)) }] = &txn.success[..] else { return false };
     let only_reads = txn.failure.iter().all(|op| matches!(op.request, Some(Request::RequestRange(_))));
     put.key == CLAIM_KEY && put.value.len() <= REVISION_LEN_MAX && !put.ignore_value && only_reads
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn refused_claims_do_not_delay_the_next_one() {
+        let (mut claimed_at, start) = (None, Instant::now());
+        let is_admitted = |millis: &u64| take_turn(&mut claimed_at, start + Duration::from_millis(*millis));
+        let admitted: Vec<u64> = (0..2500).step_by(100).filter(is_admitted).collect();
+        assert_eq!(admitted, [0, 1000, 2000]);
+    }
 }
