@@ -157,7 +157,7 @@ async fn accept_connections(port: Port, service: Api, limits: ListenerLimits, dr
         let accepted = tokio::select! {
             _ = drained.clone() => break,
             _ = slow_client_scan.tick() => {
-                limiter.budget.close_slow_connections();
+                limiter.close_slow_connections();
                 limiter.alarm.lock().expire();
                 continue;
             }

@@ -49,30 +49,36 @@ const PIECE_BYTES: usize = 128 << 10;
 /// is loaded piece by piece while it is sent.
 const LOADED_BYTES_MAX: usize = 64 << 10;
 
-/// Loads the values of a small result that are not in memory, and of one that is sorted by value.
+/// Loads the values of a cold result if it is small or sorted by value.
 ///
-/// `check_memory` gets their size when the read has its turn at the disk. They then take memory until the client reads.
+/// `check_memory` gets their size when the read has its turn at the disk. If the listener has no memory for a small
+/// result then, it stays cold, and [`respond`] waits for the memory.
 pub async fn load_at_once(
     reader: &Reader,
     mut result: RangeResult,
+    memory: &RequestMemory,
     check_memory: impl FnOnce(usize) -> Result<(), Error> + Send + 'static,
 ) -> Result<RangeResult, Status> {
-    let len = result.is_cold().then(|| result.encoded_len(&ResponseHeader::default()));
-    let Some(len) = len.filter(|len| result.is_unsorted() || *len <= LOADED_BYTES_MAX) else { return Ok(result) };
-    let (reader, is_unsorted) = (reader.clone(), result.is_unsorted());
+    let len = result.encoded_len(&ResponseHeader::default());
+    if !result.is_unsorted() && len > LOADED_BYTES_MAX {
+        return Ok(result);
+    }
+    let (reader, memory, is_unsorted) = (reader.clone(), memory.of_request(), result.is_unsorted());
     let load = move || {
         check_memory(len)?;
+        let Ok(permit) = memory.try_hold(if is_unsorted { 0 } else { len }) else { return Ok((result, None)) };
         result.load().map_err(value_error_status)?;
         if !is_unsorted {
             reader.keep(&result.kvs);
         }
-        Ok(result)
+        Ok((result, Some(permit)))
     };
-    match is_unsorted {
+    let loaded: Result<_, Status> = match is_unsorted {
         // Values take far more memory than keys, so this counts as the largest range.
         true => evaluate_blocking(u64::MAX, load).await.map_err(|_| Error::Stopped)?,
         false => disk_threads::spawn(load).await.map_err(|_| Error::Stopped)?,
-    }
+    };
+    loaded.map(|(result, _until_now)| result)
 }
 
 /// Returns an error if a message is larger than etcd sends.
@@ -98,7 +104,7 @@ pub fn respond(result: RangeResult, base: &ResponseHeader, memory: &RequestMemor
         Ok(permit) => respond_with(result, base, len, permit),
         Err(MemoryExhausted) => {
             // The values of a small result may have been loaded for it alone.
-            let (kept, base) = (pointers + if len <= LOADED_BYTES_MAX { len } else { 0 }, *base);
+            let (kept, base) = (pointers + if len <= LOADED_BYTES_MAX && !result.is_cold() { len } else { 0 }, *base);
             respond_later(memory, pointers + at_once, kept, move |permit| respond_with(result, &base, len, permit))
         }
     }

@@ -23,7 +23,10 @@ use tokio::{sync::Notify, time::Instant};
 use super::{
     limit_alarm::{ConnectionLimit, LimitAlarm},
     limits::ListenerLimits,
-    memory::budget::MemoryBudget,
+    memory::{
+        backlog::{ConnectionBacklog, ListenerBacklog},
+        budget::MemoryBudget,
+    },
 };
 
 /// A connection counts as reused if its requests end this far apart. A leaked connection has only one short burst.
@@ -35,7 +38,8 @@ const IN_USE_MS: u64 = 30_000;
 pub(super) struct ConnectionLimiter {
     limits: ListenerLimits,
     /// The memory that all connections share.
-    pub(super) budget: MemoryBudget,
+    budget: MemoryBudget,
+    backlog: ListenerBacklog,
     pub(super) alarm: Mutex<LimitAlarm>,
     /// The time from which milliseconds are counted.
     start: Instant,
@@ -90,6 +94,7 @@ struct ConnectionActivity {
     close_requests: AtomicUsize,
     close: Notify,
     abort: Notify,
+    backlog: ConnectionBacklog,
 }
 
 impl ConnectionActivity {
@@ -115,9 +120,10 @@ impl ConnectionActivity {
 
 impl ConnectionLimiter {
     pub(super) fn new(limits: ListenerLimits) -> Arc<ConnectionLimiter> {
-        let budget = MemoryBudget::new(&limits);
+        let (budget, backlog) = (MemoryBudget::new(&limits), ListenerBacklog::new(&limits));
         let alarm = Mutex::new(LimitAlarm::new(limits.full_ports.clone()));
-        Arc::new(ConnectionLimiter { limits, budget, alarm, start: Instant::now(), connections: Mutex::default() })
+        let (start, connections) = (Instant::now(), Mutex::default());
+        Arc::new(ConnectionLimiter { limits, budget, backlog, alarm, start, connections })
     }
 
     fn now_ms(&self) -> u64 {
@@ -172,9 +178,21 @@ impl ConnectionLimiter {
             close_requests: AtomicUsize::new(0),
             close: Notify::new(),
             abort: Notify::new(),
+            backlog: ConnectionBacklog::default(),
         });
         connections.opening.insert(id, Arc::clone(&activity));
         Some(ConnectionPermit(Arc::new(PermitInner { limiter: Arc::clone(self), id, activity })))
+    }
+
+    /// Closes connections that are too slow for the memory that they hold, if memory is short. Call this often.
+    pub(super) fn close_slow_connections(&self) {
+        self.budget.close_slow_connections();
+        let (now_ms, is_wanted) = (self.now_ms(), self.backlog.is_half_full());
+        for activity in self.connections.lock().established.values() {
+            if activity.backlog.is_slow(now_ms, self.limits.answer_timeout) && is_wanted {
+                activity.abort.notify_one();
+            }
+        }
     }
 
     /// Asks one connection to close, because the process has no file descriptors left. Returns false if all are in use.
@@ -208,6 +226,11 @@ impl ConnectionPermit {
     /// The memory that all connections of the listener share.
     pub(super) fn budget(&self) -> &MemoryBudget {
         &self.0.limiter.budget
+    }
+
+    /// The backlog of this connection, and that of all connections of the listener.
+    pub(super) fn backlogs(&self) -> (&ConnectionBacklog, &ListenerBacklog) {
+        (&self.0.activity.backlog, &self.0.limiter.backlog)
     }
 
     /// Marks the connection as open: the client speaks HTTP.

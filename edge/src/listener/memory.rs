@@ -1,7 +1,7 @@
 //! Limits the memory for long responses that are being sent, and for long requests that are being received.
 //!
 //! A client that requests much data and reads slowly keeps memory in use. So does a client that sends a long request
-//! slowly. All long messages of a listener share one budget; short ones are not counted. The memory for a long
+//! slowly. All long messages of a listener share one budget; short ones have a [`backlog`]. The memory for a long
 //! response, or for its next piece, is reserved *before* it is made. If there is none, a long request is refused
 //! with etcd's error for too many requests, and so is a range after a short wait. Other responses wait, because their
 //! request has changed data, or because they belong to a stream. While any request needs memory, connections that move
@@ -12,6 +12,7 @@
 //!
 //! This file has the handles that requests use. [`budget`] does the accounting, and [`progress`] finds slow clients.
 
+pub(super) mod backlog;
 pub(super) mod budget;
 mod progress;
 
@@ -30,8 +31,8 @@ use parking_lot::Mutex;
 use self::budget::{ExchangeMemory, MemoryShare, ReservedUnits, UNIT};
 use super::{connection_limiter::ConnectionPermit, upload_turns::UploadTurn};
 
-/// Messages up to this size are not counted. With a large value, a thousand streams can use more than the budget. With
-/// a small value, more responses have the cost of being counted.
+/// Messages up to this size need no permit. With a large value, a thousand streams can use more than the budget. With
+/// a small value, more responses have the cost of a permit.
 pub const SHORT: usize = 16 << 10;
 /// A request that is being received is counted in steps of this size. The first step is free.
 const STEP: usize = 64 << 10;
@@ -138,8 +139,13 @@ impl RequestMemory {
         self.exchange.iter().for_each(|exchange| exchange.connection.release());
     }
 
+    /// Closes the connection, because its client does not read.
+    pub fn abort_connection(&self) {
+        self.exchange.iter().for_each(|exchange| exchange.connection.abort());
+    }
+
     /// Waits until the connection is closed for being too slow.
-    pub(crate) async fn aborted(&self) {
+    pub async fn aborted(&self) {
         match &self.exchange {
             Some(exchange) => exchange.connection.aborted().await,
             None => std::future::pending().await,

@@ -1,5 +1,6 @@
 //! One kind of hostile client in each test, beside a normal client that must not be affected.
 
+mod backlog;
 mod memory;
 
 use std::{

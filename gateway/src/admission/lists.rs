@@ -30,7 +30,7 @@ mod queue;
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use forebay_edge::{Body, Response};
+use forebay_edge::{Body, Response, listener::RequestMemory};
 use forebay_proto::{Error, KeyRange, methods::Method};
 use futures::FutureExt as _;
 use http::{HeaderValue, request};
@@ -166,7 +166,10 @@ impl<S: Handler> PagedListLayer<S> {
             Ok(Ok(list)) if list.has_status(HAS_NAMESPACES) => {
                 self.inner.handle(Box::new(Call { request: http::Request::from_parts(head, body), ..*call })).await
             }
-            Ok(Ok(list)) => Ok(list.response().into()),
+            Ok(Ok(list)) => {
+                RequestMemory::of(&head.extensions).mark_as_counted();
+                Ok(list.response().into())
+            }
             Ok(Err(failure)) => Err(failure.duplicate()),
             Err(QueueFull) => {
                 let rule = admitted.policy.policy.rule(admitted.class.rule).name.as_str();

@@ -20,6 +20,8 @@ pub struct MirrorConfig {
     pub max_bytes: u64,
     /// The memory that the whole process may use. A watcher is cancelled if its message would exceed this.
     pub process_bytes_max: u64,
+    /// The memory for reads that wait for the upstream. Further reads are passed on, and so are queued or refused.
+    pub waiting_bytes_max: usize,
     /// The directory for the mirror's file. With a file, only the keys must fit into memory.
     pub dir: Option<PathBuf>,
     /// Upstream user that lists and watches the keys. It must be allowed to read the mirrored keys. Without a
@@ -56,6 +58,7 @@ impl Default for MirrorConfig {
             is_confined: false,
             max_bytes: MAX_BYTES,
             process_bytes_max: u64::MAX,
+            waiting_bytes_max: 256 << 20,
             dir: None,
             user: None,
             has_common_name: false,

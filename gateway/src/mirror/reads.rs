@@ -42,7 +42,7 @@ use super::{
 };
 use crate::{
     own_calls::identity::CallerIdentity,
-    request::call::{Call, CallFailure},
+    request::call::{Call, CallFailure, waiting_call_bytes},
 };
 
 /// How long a read waits for a mirror that lags, before it is passed on to the upstream.
@@ -108,6 +108,10 @@ pub(super) async fn range(
     if !form.is_possible(&request) || keys.is_empty() || !serving.reader.ranges().covers(&keys) {
         return Ok(ReadOutcome::Pass(call, MirrorOutcome::Uncovered));
     }
+    let kib = u32::try_from(waiting_call_bytes(call.message.len()) >> 10).unwrap_or(u32::MAX);
+    let Ok(_room) = state.waiting_room.try_acquire_many(kib) else {
+        return Ok(ReadOutcome::Pass(call, MirrorOutcome::Lagging));
+    };
     let identity = CallerIdentity::of(call.request.headers());
     let read_check = ReadCheck { range: state.may_be_user(&identity).then_some(keys), revision: request.revision };
     match wait_until_fresh(state, &serving, &identity, request.serializable, &read_check).await {
@@ -128,7 +132,7 @@ pub(super) async fn range(
     }
     Ok(match result {
         Ok(EvaluatedRange::Whole(result)) if result.cold.is_some() => {
-            match range::load_at_once(serving.reader.keyspace(), result, |_| Ok(())).boxed().await {
+            match range::load_at_once(serving.reader.keyspace(), result, &memory, |_| Ok(())).boxed().await {
                 Ok(result) => ReadOutcome::answered(range::respond(result, &header(state), &memory)),
                 Err(_) => ReadOutcome::Pass(call, MirrorOutcome::Absent),
             }

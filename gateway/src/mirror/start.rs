@@ -36,7 +36,7 @@ impl ActiveMirror {
         let caller = UpstreamCaller::new(upstream.clone());
         let leader = Arc::new(LeaderWatch::new(upstream));
         let renewals = LeaseRenewals::new(caller.clone(), Arc::clone(&leader), metrics.clone());
-        let state = MirrorState::new(caller, Arc::clone(&leader), config.has_common_name, metrics.clone());
+        let state = MirrorState::new(caller, Arc::clone(&leader), config, metrics.clone());
         let authorizer = Arc::new(WatchAuthorizer::default());
         let mut tasks = JoinSet::new();
         tasks.spawn(MirrorFeed::new(Arc::clone(&state), config.clone()).run());

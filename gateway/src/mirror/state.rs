@@ -15,11 +15,12 @@ use forebay_keyspace::{
 };
 use parking_lot::Mutex;
 use tokio::{
-    sync::{Notify, watch},
+    sync::{Notify, Semaphore, watch},
     time::Instant,
 };
 
 use super::{
+    MirrorConfig,
     leader_watch::LeaderWatch,
     metrics::MirrorMetrics,
     reads::{quorum_read_batcher::QuorumReadBatcher, revision_waiters::RevisionWaiters},
@@ -40,9 +41,11 @@ pub(super) struct MirrorState {
     pub(super) leader: Arc<LeaderWatch>,
     pub(super) rollback_detector: Arc<RollbackDetector>,
     pub(super) quorum_reads: QuorumReadBatcher,
+    /// The free part of [`MirrorConfig::waiting_bytes_max`], in KiB.
+    pub(super) waiting_room: Semaphore,
     pub(super) catch_ups: CatchUpLimiter,
     pub(super) metrics: MirrorMetrics,
-    /// See [`MirrorConfig::has_common_name`](super::MirrorConfig::has_common_name).
+    /// See [`MirrorConfig::has_common_name`].
     has_common_name: bool,
     /// The mirror, while it may serve requests.
     serving: ArcSwapOption<ServingMirror>,
@@ -87,7 +90,7 @@ impl MirrorState {
     pub(super) fn new(
         caller: UpstreamCaller,
         leader: Arc<LeaderWatch>,
-        has_common_name: bool,
+        config: &MirrorConfig,
         metrics: MirrorMetrics,
     ) -> Arc<MirrorState> {
         Arc::new_cyclic(|state: &std::sync::Weak<MirrorState>| {
@@ -110,7 +113,8 @@ impl MirrorState {
                 rollback_detector,
                 catch_ups: CatchUpLimiter::default(),
                 metrics,
-                has_common_name,
+                waiting_room: Semaphore::new(config.waiting_bytes_max >> 10),
+                has_common_name: config.has_common_name,
                 serving: ArcSwapOption::empty(),
                 rollback: watch::Sender::new(None),
                 availability: watch::Sender::new(Availability::Filling),

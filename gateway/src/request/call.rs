@@ -171,6 +171,11 @@ impl From<Status> for CallFailure {
     }
 }
 
+/// About the most memory that a call with a message of this length takes while it waits. Layers copy its keys.
+pub(crate) fn waiting_call_bytes(message_len: usize) -> usize {
+    (8 << 10) + 4 * message_len
+}
+
 #[cfg(test)]
 mod tests {
     use forebay_edge::Body;

@@ -50,14 +50,15 @@ pub(super) async fn range(member: &Member, request: Request) -> Result<Response,
         measure(member, &range)?
     };
     drop(span);
+    let memory = RequestMemory::of(&parts.extensions);
     let result = match result.is_cold() {
-        true => range::load_at_once(member.reader(), result, memory_check(member, &parts)).await?,
+        true => range::load_at_once(member.reader(), result, &memory, memory_check(member, &parts)).await?,
         false => result,
     };
     member.auth().confirm(&caller)?;
     let response = format_args!("range_response_count:{}", result.kvs.len());
     read.end("read-only range ", &describe::Range(&range), &response);
-    let (header, memory) = (member.header(), RequestMemory::of(&parts.extensions));
+    let header = member.header();
     if memory.is_collecting() {
         member
             .memory()

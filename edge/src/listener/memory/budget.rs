@@ -118,6 +118,8 @@ pub(super) struct ExchangeMemory {
     pub(super) connection: ConnectionPermit,
     pub(super) progress: TransferProgress,
     reserved_units: AtomicUsize,
+    /// See [`RequestMemory::mark_as_counted`](super::RequestMemory::mark_as_counted).
+    pub(super) is_counted_elsewhere: AtomicBool,
     /// The turn of a long request.
     pub(super) turn: OnceLock<UploadTurn>,
 }
@@ -128,8 +130,14 @@ impl ExchangeMemory {
             connection,
             progress: TransferProgress::default(),
             reserved_units: AtomicUsize::new(0),
+            is_counted_elsewhere: AtomicBool::new(false),
             turn: OnceLock::new(),
         }
+    }
+
+    /// Returns true if memory is reserved for the data that the response has at the moment.
+    pub(super) fn is_counted(&self) -> bool {
+        self.reserved_units.load(Ordering::Relaxed) > 0 || self.is_counted_elsewhere.load(Ordering::Relaxed)
     }
 
     pub(super) fn budget(&self) -> &MemoryBudget {

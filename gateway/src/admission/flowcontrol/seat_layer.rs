@@ -22,7 +22,11 @@ use std::{
 };
 
 use bytes::Bytes;
-use forebay_edge::{Body, BoxError, Response, grpc, trace};
+use forebay_edge::{
+    Body, BoxError, Response, grpc,
+    listener::{MemoryExhausted, RequestMemory},
+    trace,
+};
 use forebay_policies::{RejectReason, Rpc, SeatRequest, Work, adaptive::UpstreamOutcome};
 use forebay_proto::{Error, KeyRange, methods::Shape};
 use futures::FutureExt as _;
@@ -35,14 +39,14 @@ use crate::{
     admission::{
         Admission,
         active_policy::{LONG_SCANS, LONG_WRITES},
-        memory::{MemoryReservation, RESPONSE_WINDOW, SMALL},
+        memory::{MemoryReservation, OutOfMemory, RESPONSE_WINDOW, SMALL},
         outage::{self, OutageDetector},
         refusal::{Refusal, RefusalKind},
     },
     clock::now,
     request::{
         admitted::AdmittedRequest,
-        call::{Call, CallFailure, Handler},
+        call::{Call, CallFailure, Handler, waiting_call_bytes},
     },
     response,
     upstream::Upstream,
@@ -141,10 +145,9 @@ impl<S> SeatLayer<S> {
         admitted.waits.seat(waited);
         shared.metrics.waited_for_seat(waited);
         let mut reserved = None;
-        let response_bytes = response_memory(admitted);
-        if kind == Work::Read && response_bytes > SMALL {
+        if reserves_memory(admitted) {
             let reserved = reserved.insert(shared.memory.empty_reservation());
-            if reserved.grow(response_bytes, wait_max).boxed().await.is_err() {
+            if reserved.grow(response_memory(admitted), wait_max).boxed().await.is_err() {
                 return Err(Refusal::no_memory().response());
             }
             began = now();
@@ -163,7 +166,15 @@ impl<S: Handler> Handler for SeatLayer<S> {
             _ => return self.inner.handle(call).await,
         };
         let deadline = call.deadline;
-        let mut response_future = pin!(self.inner.handle(call));
+        let mut response_future = pin!(async {
+            match call.request.extensions().get::<RequestMemory>() {
+                Some(memory) if reserves_memory(&admitted) => memory.mark_as_counted(),
+                // Thousands of its calls may have queued before the client stopped reading.
+                Some(memory) if memory.is_backlog_full() => return Err(CallFailure::Refused(MemoryExhausted.into())),
+                _ => {}
+            }
+            self.inner.handle(call).await
+        });
         let reads_one_key = admitted.rpc == Rpc::Range
             && response_memory(&admitted) <= SMALL
             && admitted.summary.as_ref().is_some_and(|summary| matches!(summary.keys[..], [KeyRange::Key(_)]));
@@ -189,7 +200,14 @@ impl<S: Handler> Handler for SeatLayer<S> {
         let SeatedRequest { seat, additional_seats, reserved, began } =
             match self.acquire(&admitted, scanned, deadline).boxed().await {
                 Ok(seated) => seated,
-                Err(_) if self.outages.has_outage() => return Err(outage::failure(deadline).boxed().await),
+                Err(_) if self.outages.has_outage() => {
+                    // The call keeps its message during the pause, so there is none without memory for that.
+                    let mut kept = self.admission.0.memory.empty_reservation();
+                    return Err(match kept.grow(waiting_call_bytes(admitted.bytes()), Duration::ZERO).boxed().await {
+                        Ok(()) => outage::failure(deadline).boxed().await,
+                        Err(OutOfMemory) => CallFailure::Unreachable,
+                    });
+                }
                 Err(refused) => return Ok(refused),
             };
         admitted.sent_at.get_or_init(|| began);
@@ -240,6 +258,11 @@ fn seats_of(admitted: &AdmittedRequest) -> &Arc<Seats> {
         Work::Read | Work::Stream => &admitted.policy.reads,
         Work::Write | Work::Control => &admitted.policy.writes,
     }
+}
+
+/// Returns true if memory is reserved for the response before the request is sent.
+fn reserves_memory(admitted: &AdmittedRequest) -> bool {
+    admitted.rpc.work() == Work::Read && response_memory(admitted) > SMALL
 }
 
 /// The most memory that the response will need here, as far as admission could predict.

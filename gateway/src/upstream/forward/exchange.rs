@@ -66,7 +66,7 @@ pub(crate) async fn exchange(
     deadline: Option<Instant>,
     mut upload: Upload,
 ) -> Result<Box<Response>, (ExchangeError, Upload)> {
-    let began = Instant::now();
+    let (began, extensions) = (Instant::now(), &head.extensions);
     if let Some(permit) = permit.as_mut().filter(|_| !method.is_open_ended()) {
         permit.mark_finite();
     }
@@ -141,7 +141,7 @@ pub(crate) async fn exchange(
     let body = match download.into_short() {
         Ok((data, trailers)) => Body::with_trailers(data, trailers),
         Err(download) => {
-            let response = connection.endpoint.unread.add(method.rpc, download);
+            let response = connection.endpoint.unread.add(method.rpc, extensions, download);
             let endpoint = &connection.endpoint;
             let window = ReceiveWindow::new(endpoint.round_trip.get(), &endpoint.widened, is_client_stream);
             Body::new(UpstreamResponseBody { upload, pump, response, window, move_signal, _permit: permit })

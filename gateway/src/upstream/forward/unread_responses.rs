@@ -7,12 +7,16 @@
 //! error.
 
 use std::{
+    collections::HashMap,
+    net::SocketAddr,
     sync::{Arc, Weak},
     time::Duration,
 };
 
+use forebay_edge::listener::{Peer, RequestMemory};
 use forebay_http2::IncomingBody;
 use forebay_policies::Rpc;
+use http::Extensions;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -28,9 +32,9 @@ const UNREAD_TIMEOUT: Duration = Duration::from_secs(8);
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
 /// A window counts as full from this size on, because the upstream sends whole frames.
 const FULL: usize = STREAM_WINDOW as usize / 4 * 3;
-/// Maximum size of all unread responses together. Responses that have been unread for less than [`GRACE_PERIOD`] may
-/// exceed it.
-const UNREAD_MAX: usize = 128 << 20;
+/// A client's connection is closed if this many of its responses are overdue at once. A member of ours sends only some
+/// long messages at a time, so the client's other streams would block it again and again.
+const OVERDUE_MAX: usize = 16;
 /// A client that leaves a response unread for no longer than this counts as reading.
 const GRACE_PERIOD: Duration = Duration::from_secs(1);
 
@@ -41,29 +45,31 @@ pub(crate) struct UnreadResponses {
 }
 
 /// One response that is still being read; `None` once it was given up.
-#[derive(Debug)]
 pub(crate) struct UnreadResponse(Mutex<Option<UnreadStream>>);
 
-#[derive(Debug)]
 struct UnreadStream {
     receiving: IncomingBody,
+    /// The connection of the client. The gateway's own calls have none.
+    client: Option<(SocketAddr, RequestMemory)>,
     /// When a check first found data that the client has not asked for since.
     unread_since: Option<Instant>,
     timeout: Duration,
 }
 
 impl UnreadResponses {
-    /// Checks the responses regularly and never returns.
-    pub(crate) async fn run(self: Arc<UnreadResponses>) {
+    /// Checks the responses regularly and never returns. Those within [`GRACE_PERIOD`] may exceed `unread_max` bytes.
+    pub(crate) async fn run(self: Arc<UnreadResponses>, unread_max: usize) {
         loop {
             tokio::time::sleep(SCAN_INTERVAL).await;
-            self.give_up(UNREAD_MAX);
+            self.give_up(unread_max);
         }
     }
 
-    pub(crate) fn add(&self, rpc: Rpc, receiving: IncomingBody) -> Arc<UnreadResponse> {
+    /// Adds the response to a request with these extensions.
+    pub(crate) fn add(&self, rpc: Rpc, request: &Extensions, receiving: IncomingBody) -> Arc<UnreadResponse> {
         let timeout = if rpc == Rpc::Snapshot { SNAPSHOT_TIMEOUT } else { UNREAD_TIMEOUT };
-        let stream = UnreadStream { receiving, unread_since: None, timeout };
+        let client = request.get::<Peer>().map(|peer| (peer.address, RequestMemory::of(request)));
+        let stream = UnreadStream { receiving, client, unread_since: None, timeout };
         let response = Arc::new(UnreadResponse(Mutex::new(Some(stream))));
         self.responses.lock().push(Arc::downgrade(&response));
         response
@@ -82,10 +88,17 @@ impl UnreadResponses {
             .collect();
         unread.sort_by_key(|(unread_data, _)| unread_data.since);
         let mut total: usize = unread.iter().map(|(unread_data, _)| unread_data.len).sum();
+        let mut overdue: HashMap<SocketAddr, usize> = HashMap::new();
         for (UnreadData { since, len, is_overdue }, response) in unread {
             if is_overdue || total > unread_max && now - since > GRACE_PERIOD {
                 total -= len;
-                response.give_up(since);
+                if let Some((address, memory)) = response.give_up(since).and_then(|stream| stream.client) {
+                    let count = overdue.entry(address).or_default();
+                    *count += usize::from(is_overdue);
+                    if *count == OVERDUE_MAX {
+                        memory.abort_connection();
+                    }
+                }
             }
         }
     }
@@ -103,7 +116,7 @@ impl UnreadResponse {
     /// Returns the data that has arrived and that the client has not asked for.
     fn unread(&self, now: Instant) -> Option<UnreadData> {
         let mut stream = self.0.lock();
-        let UnreadStream { receiving, unread_since, timeout } = stream.as_mut()?;
+        let UnreadStream { receiving, unread_since, timeout, .. } = stream.as_mut()?;
         let len = receiving.unread();
         (len > 0).then(|| {
             let since = *unread_since.get_or_insert(now);
@@ -111,9 +124,9 @@ impl UnreadResponse {
         })
     }
 
-    /// Drops the response and resets its stream, unless the client has read from it meanwhile.
-    fn give_up(&self, since: Instant) {
-        self.0.lock().take_if(|stream| stream.unread_since == Some(since));
+    /// Takes the stream, unless the client has read from it meanwhile. Dropping it resets it.
+    fn give_up(&self, since: Instant) -> Option<UnreadStream> {
+        self.0.lock().take_if(|stream| stream.unread_since == Some(since))
     }
 
     /// Returns whether the response has ended and was read completely.
@@ -141,6 +154,15 @@ mod tests {
 
     /// Returns responses of which nothing was read. Each has the delay and the length that `come` lists.
     async fn responses(unread: &UnreadResponses, rpc: Rpc, come: &[(Duration, usize)]) -> Vec<Arc<UnreadResponse>> {
+        responses_to(&Extensions::new(), unread, rpc, come).await
+    }
+
+    async fn responses_to(
+        client: &Extensions,
+        unread: &UnreadResponses,
+        rpc: Rpc,
+        come: &[(Duration, usize)],
+    ) -> Vec<Arc<UnreadResponse>> {
         let (ours, theirs) = tokio::io::duplex(1 << 20);
         let mut left = std::collections::VecDeque::from(come.to_vec());
         tokio::spawn(async move {
@@ -169,7 +191,8 @@ mod tests {
         let mut responses = Vec::new();
         for _ in come {
             let request = http::Request::get("http://upstream/").body(Upload::whole(Bytes::new())).unwrap();
-            responses.push(unread.add(rpc, sender.send(request).unwrap().await.unwrap().into_body()));
+            let body = sender.send(request).unwrap().await.unwrap().into_body();
+            responses.push(unread.add(rpc, client, body));
         }
         // Afterwards, all responses without a delay have arrived.
         tokio::time::sleep(Duration::from_millis(1)).await;
@@ -213,6 +236,21 @@ mod tests {
             "the second blocks nothing, the third is read"
         );
         assert!(responses[0].read_with(|_| ()).is_none() && !responses[0].is_over());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_connection_with_many_overdue_responses_is_closed() {
+        let (unread, mut clients) = (UnreadResponses::default(), Vec::new());
+        for (port, count) in [(1, OVERDUE_MAX - 1), (2, OVERDUE_MAX)] {
+            let (mut client, memory) = (Extensions::new(), RequestMemory::with_budget(1 << 20));
+            client.insert(Peer { address: ([127, 0, 0, 1], port).into() });
+            client.insert(memory.clone());
+            let come = vec![(Duration::ZERO, STREAM_WINDOW as usize); count];
+            clients.push((memory, responses_to(&client, &unread, Rpc::Watch, &come).await));
+        }
+        look_for(&unread, UNREAD_TIMEOUT + Duration::from_secs(2), usize::MAX).await;
+        let are_closed: Vec<_> = clients.iter().map(|(memory, _)| memory.aborted().now_or_never().is_some()).collect();
+        assert_eq!(are_closed, [false, true]);
     }
 
     #[tokio::test(start_paused = true)]

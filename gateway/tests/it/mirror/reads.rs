@@ -47,6 +47,23 @@ async fn b25_a_read_that_comes_during_a_round_waits_for_the_next_one() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn reads_that_find_no_memory_to_wait_for_a_round_are_passed_on() {
+    let etcd = FakeEtcd::new();
+    etcd.put("k", "v");
+    let setup = Setup::over(etcd, MirrorConfig { waiting_bytes_max: 80 << 10, ..MirrorConfig::default() }).await;
+    setup.etcd.hold(true);
+    let released = async {
+        sleep(Duration::from_millis(10)).await;
+        setup.etcd.hold(false);
+    };
+    let (responses, ()) = tokio::join!(futures::future::join_all((0..25).map(|_| setup.get("k"))), released);
+    assert!(responses.iter().all(|response| value(response) == "v"));
+    assert_eq!((setup.served("hit"), setup.served("lagging")), (10.0, 15.0));
+    setup.get("k").await;
+    assert_eq!(setup.served("hit"), 11.0);
+}
+
+#[tokio::test(start_paused = true)]
 async fn b27_a_mirror_that_is_behind_does_not_answer() {
     let setup = Setup::new().await;
     setup.etcd.set_mute(true);
