@@ -22,7 +22,7 @@ use forebay_edge::{
     tls::{Acceptor, ClientOptions},
 };
 use forebay_gateway::{
-    AdminToken, Admission, AdmissionConfig, Config, Gateway, GatewayProbes, Metrics, PolicyFile, Upstream,
+    AdminToken, Admission, AdmissionConfig, Config, Gateway, GatewayProbes, Metrics, PolicyFile, PoolConfig, Upstream,
     upstream::{Address, Pool},
 };
 use forebay_policies::Policy;
@@ -195,12 +195,19 @@ pub async fn gateway(config: GatewayConfig) -> anyhow::Result<RoleExit> {
         },
         ..Config::default()
     };
+    let pool = PoolConfig {
+        connections: config.connections,
+        connect_timeout: config.dial_timeout,
+        keepalive_interval: config.keepalive_time,
+        keepalive_timeout: config.keepalive_timeout,
+        ..PoolConfig::default()
+    };
     let addresses = Address::list(&config.endpoints.join(","))?;
     let upstream_tls = tls::upstream_options(&config)?;
     let upstream = Upstream::Remote(Pool::connect(
         gateway_config.id,
         gateway_config.max_message_bytes,
-        settings::pool(&config),
+        pool,
         addresses,
         tls::upstream(&config, upstream_tls.clone())?,
         metrics.clone(),

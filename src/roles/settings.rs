@@ -6,7 +6,7 @@ use forebay_edge::{
     http::{HttpOptions, Origins},
     listener::ListenerLimits,
 };
-use forebay_gateway::{PoolConfig, mirror::MirrorConfig};
+use forebay_gateway::mirror::MirrorConfig;
 use forebay_server::GRPC_OVERHEAD_BYTES;
 use rustix::process::{Resource, getrlimit};
 
@@ -82,8 +82,6 @@ pub(super) fn gateway_http(config: &GatewayConfig) -> HttpOptions {
 /// Returns the connection limits of a gateway.
 pub(super) fn gateway_limits(config: &GatewayConfig) -> ListenerLimits {
     let limits = with_keepalive(limits(config.max_concurrent_streams), config.grpc_keepalive);
-    let needed = gateway_buffer_bytes(config).max(config.max_request_bytes.saturating_mul(2));
-    let limits = ListenerLimits { max_answer_bytes: limits.max_answer_bytes.min(needed), ..limits };
     if !config.serves_as_proxy {
         warn_about_request_limit(config.max_request_bytes, &limits);
     }
@@ -92,25 +90,6 @@ pub(super) fn gateway_limits(config: &GatewayConfig) -> ListenerLimits {
         max_connections_per_source: config.max_connections_per_address,
         idle_timeout: config.idle_timeout,
         ..limits
-    }
-}
-
-/// The part of a gateway's memory limit for each kind of data that waits: long responses, short ones, forwarded ones,
-/// and reads.
-fn gateway_buffer_bytes(config: &GatewayConfig) -> usize {
-    config.memory_limit / 4
-}
-
-/// Returns how a gateway connects to its endpoints.
-pub(super) fn pool(config: &GatewayConfig) -> PoolConfig {
-    let defaults = PoolConfig::default();
-    PoolConfig {
-        connections: config.connections,
-        connect_timeout: config.dial_timeout,
-        keepalive_interval: config.keepalive_time,
-        keepalive_timeout: config.keepalive_timeout,
-        unread_bytes_max: defaults.unread_bytes_max.min(gateway_buffer_bytes(config)),
-        ..defaults
     }
 }
 
@@ -126,7 +105,7 @@ pub(super) fn mirror(config: &GatewayConfig) -> Option<MirrorConfig> {
         is_confined: config.namespace.is_some(),
         max_bytes: within_machine(flags.max_bytes, available),
         process_bytes_max: if available == 0 { u64::MAX } else { available },
-        waiting_bytes_max: gateway_buffer_bytes(config),
+        waiting_bytes_max: config.memory_limit / 2,
         dir: flags.dir.clone(),
         progress_interval: flags.progress_interval,
         rechecks_watches: flags.rechecks_watches,

@@ -120,7 +120,7 @@ impl ConnectionActivity {
 
 impl ConnectionLimiter {
     pub(super) fn new(limits: ListenerLimits) -> Arc<ConnectionLimiter> {
-        let (budget, backlog) = (MemoryBudget::new(&limits), ListenerBacklog::new(&limits));
+        let (budget, backlog) = (MemoryBudget::new(&limits), ListenerBacklog::new(limits.max_answer_bytes));
         let alarm = Mutex::new(LimitAlarm::new(limits.full_ports.clone()));
         let (start, connections) = (Instant::now(), Mutex::default());
         Arc::new(ConnectionLimiter { limits, budget, backlog, alarm, start, connections })
@@ -187,9 +187,9 @@ impl ConnectionLimiter {
     /// Closes connections that are too slow for the memory that they hold, if memory is short. Call this often.
     pub(super) fn close_slow_connections(&self) {
         self.budget.close_slow_connections();
-        let (now_ms, is_wanted) = (self.now_ms(), self.backlog.is_half_full());
+        let now_ms = self.now_ms();
         for activity in self.connections.lock().established.values() {
-            if activity.backlog.is_slow(now_ms, self.limits.answer_timeout) && is_wanted {
+            if activity.backlog.scan(&self.backlog, now_ms, self.limits.answer_timeout) {
                 activity.abort.notify_one();
             }
         }

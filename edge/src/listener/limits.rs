@@ -37,7 +37,7 @@ pub struct ListenerLimits {
     ///
     /// When it is used up, long responses wait, and ranges are refused after a while. Long requests can use a reserve
     /// of another quarter meanwhile, and are refused beyond that. Requests that need more than an eighth of it at once
-    /// share one half. Short and forwarded responses that wait for their clients can take as much again.
+    /// share one half. Short and forwarded responses have a backlog with the same budget.
     pub max_answer_bytes: usize,
     /// How long a client may stop reading a long response, or sending a long request, while other requests need the
     /// memory. A client must also be fast enough to finish within thirty times this duration.

@@ -139,11 +139,6 @@ impl RequestMemory {
         self.exchange.iter().for_each(|exchange| exchange.connection.release());
     }
 
-    /// Closes the connection, because its client does not read.
-    pub fn abort_connection(&self) {
-        self.exchange.iter().for_each(|exchange| exchange.connection.abort());
-    }
-
     /// Waits until the connection is closed for being too slow.
     pub async fn aborted(&self) {
         match &self.exchange {

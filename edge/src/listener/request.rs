@@ -62,7 +62,7 @@ impl ConnectionContext<'_> {
         });
         let fault = if is_grpc { None } else { host::fault(&request) };
         let response_future = match fault {
-            None if memory.is_backlog_high() => Either::Left(self.call_after_backlog(request).boxed()),
+            None if memory.exceeds_backlog() => Either::Right(future::ready(too_many_requests(is_grpc))),
             None => Either::Left(self.service.call(request)),
             Some(fault) => {
                 let status = http::StatusCode::BAD_REQUEST;
@@ -73,7 +73,7 @@ impl ConnectionContext<'_> {
             let uncounted = response.body().uncounted();
             let response = match memory.try_hold_with_reserve(uncounted) {
                 Ok(memory_permit) if memory_permit.is_counted() => response.map(|body| body.holding(memory_permit)),
-                Ok(_) if only_reads && uncounted > 0 && memory.is_backlog_full() => too_many_requests(is_grpc),
+                Ok(_) if only_reads && uncounted > 0 && memory.exceeds_backlog() => too_many_requests(is_grpc),
                 Ok(_) => response,
                 Err(_) if only_reads => too_many_requests(is_grpc),
                 // The request may already have changed data, so it must not be refused now. Such a response is not long
@@ -83,17 +83,6 @@ impl ConnectionContext<'_> {
             let backlog = ResponseBacklog::new(memory, response.body().uncounted());
             response.map(|body| ResponseBody { body, rest: Bytes::new(), backlog, _open: open })
         })
-    }
-
-    /// Passes a request to the service once the client has read enough of its earlier responses.
-    fn call_after_backlog(&self, request: Request) -> impl Future<Output = Response> + Send + use<'_> {
-        let (service, memory) = (self.service, RequestMemory::of(request.extensions()));
-        async move {
-            match memory.wait_for_backlog(request.body().uncounted()).await {
-                Ok(()) => service.call(request).await,
-                Err(MemoryExhausted) => too_many_requests(is_grpc(&request)),
-            }
-        }
     }
 }
 
@@ -153,9 +142,9 @@ impl http_body::Body for ResponseBody {
     type Error = BoxError;
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
+        // The connection asks for a piece only after it has sent the one before.
+        self.backlog.end_piece();
         if self.rest.is_empty() {
-            // The connection asks for a piece only after it has sent the one before.
-            self.backlog.set(0);
             let frame = ready!(Pin::new(&mut self.body).poll_frame(cx));
             match frame.map(|frame| frame.map(Frame::into_data)) {
                 Some(Ok(Ok(data))) => self.rest = data,
@@ -164,10 +153,8 @@ impl http_body::Body for ResponseBody {
                 None => return Poll::Ready(None),
             }
         }
-        let len = self.rest.len().min(PIECE);
-        let unsent = self.rest.len();
-        self.backlog.set(unsent);
-        self.backlog.memory.record_transfer(len);
+        let (len, unsent) = (self.rest.len().min(PIECE), self.rest.len());
+        self.backlog.begin_piece(len, unsent);
         Poll::Ready(Some(Ok(Frame::data(self.rest.split_to(len)))))
     }
 

@@ -20,7 +20,8 @@ pub struct MirrorConfig {
     pub max_bytes: u64,
     /// The memory that the whole process may use. A watcher is cancelled if its message would exceed this.
     pub process_bytes_max: u64,
-    /// The memory for reads that wait for the upstream. Further reads are passed on, and so are queued or refused.
+    /// The memory for gets that wait for the upstream; further ones are passed on. Lists have as much again, and further
+    /// ones are refused.
     pub waiting_bytes_max: usize,
     /// The directory for the mirror's file. With a file, only the keys must fit into memory.
     pub dir: Option<PathBuf>,
@@ -58,7 +59,7 @@ impl Default for MirrorConfig {
             is_confined: false,
             max_bytes: MAX_BYTES,
             process_bytes_max: u64::MAX,
-            waiting_bytes_max: 256 << 20,
+            waiting_bytes_max: 512 << 20,
             dir: None,
             user: None,
             has_common_name: false,

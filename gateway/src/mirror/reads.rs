@@ -109,8 +109,12 @@ pub(super) async fn range(
         return Ok(ReadOutcome::Pass(call, MirrorOutcome::Uncovered));
     }
     let kib = u32::try_from(waiting_call_bytes(call.message.len()) >> 10).unwrap_or(u32::MAX);
-    let Ok(_room) = state.waiting_room.try_acquire_many(kib) else {
-        return Ok(ReadOutcome::Pass(call, MirrorOutcome::Lagging));
+    let is_get = matches!(keys, KeyRange::Key(_));
+    let _room = match if is_get { &state.room_for_gets } else { &state.room_for_lists }.try_acquire_many(kib) {
+        Ok(room) => room,
+        Err(_) if is_get => return Ok(ReadOutcome::Pass(call, MirrorOutcome::Lagging)),
+        // The mirror exists to keep floods of lists away from the upstream.
+        Err(_) => return Err(CallFailure::Refused(Error::TooManyRequests.into())),
     };
     let identity = CallerIdentity::of(call.request.headers());
     let read_check = ReadCheck { range: state.may_be_user(&identity).then_some(keys), revision: request.revision };

@@ -41,8 +41,9 @@ pub(super) struct MirrorState {
     pub(super) leader: Arc<LeaderWatch>,
     pub(super) rollback_detector: Arc<RollbackDetector>,
     pub(super) quorum_reads: QuorumReadBatcher,
-    /// The free part of [`MirrorConfig::waiting_bytes_max`], in KiB.
-    pub(super) waiting_room: Semaphore,
+    /// The free part of [`MirrorConfig::waiting_bytes_max`] for gets and for lists, in KiB.
+    pub(super) room_for_gets: Semaphore,
+    pub(super) room_for_lists: Semaphore,
     pub(super) catch_ups: CatchUpLimiter,
     pub(super) metrics: MirrorMetrics,
     /// See [`MirrorConfig::has_common_name`].
@@ -113,7 +114,8 @@ impl MirrorState {
                 rollback_detector,
                 catch_ups: CatchUpLimiter::default(),
                 metrics,
-                waiting_room: Semaphore::new(config.waiting_bytes_max >> 10),
+                room_for_gets: Semaphore::new(config.waiting_bytes_max >> 10),
+                room_for_lists: Semaphore::new(config.waiting_bytes_max >> 10),
                 has_common_name: config.has_common_name,
                 serving: ArcSwapOption::empty(),
                 rollback: watch::Sender::new(None),

@@ -15,8 +15,6 @@ pub struct PoolConfig {
     pub keepalive_timeout: Duration,
     /// How long a call waits for an endpoint, unless its own deadline is earlier.
     pub hold: Duration,
-    /// Maximum size of all responses that their clients have stopped reading.
-    pub unread_bytes_max: usize,
 }
 
 /// Shortest keepalive interval. etcd closes connections that ping more often than every 5 s; the sixth second allows
@@ -40,7 +38,6 @@ impl Default for PoolConfig {
             keepalive_interval: Duration::from_secs(10),
             keepalive_timeout: Duration::from_secs(5),
             hold: Duration::from_secs(2),
-            unread_bytes_max: 128 << 20,
         }
     }
 }

@@ -78,7 +78,7 @@ impl Pool {
         let pool = Arc::new(pool);
         let mut tasks = JoinSet::new();
         let unread = Arc::new(UnreadResponses::default());
-        tasks.spawn(Arc::clone(&unread).run(pool.unread_bytes_max));
+        tasks.spawn(Arc::clone(&unread).run());
         let hold = pool.hold;
         let context = EndpointContext {
             config: pool,

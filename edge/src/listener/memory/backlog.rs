@@ -1,51 +1,36 @@
 //! Limits the response data that waits for its client without a memory permit: short messages, and the data that a
 //! gateway forwards. Such data cannot be reserved before it exists, so it is counted afterwards.
 //!
-//! The limits apply only to connections that have a large backlog of their own.
+//! | Backlog of the listener | of a connection | Calls of that connection are refused |
+//! |---|---|---|
+//! | above its budget | above 1 MiB | while its client reads nothing |
+//! | above four times its budget | above 256 KiB | always |
 //!
-//! | The backlog of the listener is above | Effect |
-//! |---|---|
-//! | half of its budget | new requests wait until their client has read more; slow connections are closed |
-//! | its budget | reads are refused instead of answered |
+//! So a client that reads may make a large burst of calls. In both cases, a connection that stays slow is closed.
 
 use std::{
-    sync::atomic::{AtomicUsize, Ordering},
+    sync::atomic::{AtomicU64, AtomicUsize, Ordering},
     time::Duration,
 };
 
-use tokio::sync::Semaphore;
-
-use super::{CALL_BYTES, MemoryExhausted, READ_WAIT_MAX, RequestMemory, budget::UNIT, progress::TransferProgress};
-use crate::listener::limits::ListenerLimits;
+use super::{RequestMemory, budget::UNIT, progress::TransferProgress};
 
 /// A connection reports its backlog in steps of this size, so that most responses touch no shared counter.
 const STEP: usize = 64 << 10;
-/// A backlog above this size is large.
-const LARGE: usize = 256 << 10;
-/// The pause between two checks of a request that waits.
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// The sizes in the table above.
+const HIGH_BYTES: usize = 1 << 20;
+const FULL_BYTES: usize = 256 << 10;
+const FULL_FACTOR: usize = 4;
 
 /// The backlog of all connections of a listener.
 pub(crate) struct ListenerBacklog {
     bytes: AtomicUsize,
-    bytes_max: usize,
-    /// The memory, in units, that requests may take while they wait.
-    waiting_room: Semaphore,
+    budget: usize,
 }
 
 impl ListenerBacklog {
-    pub(crate) fn new(limits: &ListenerLimits) -> ListenerBacklog {
-        let bytes_max = limits.max_answer_bytes;
-        let waiting_room = Semaphore::new((bytes_max / UNIT / 4).min(Semaphore::MAX_PERMITS));
-        ListenerBacklog { bytes: AtomicUsize::new(0), bytes_max, waiting_room }
-    }
-
-    pub(crate) fn is_half_full(&self) -> bool {
-        self.bytes.load(Ordering::Relaxed) > self.bytes_max / 2
-    }
-
-    fn is_full(&self) -> bool {
-        self.bytes.load(Ordering::Relaxed) > self.bytes_max
+    pub(crate) fn new(budget: usize) -> ListenerBacklog {
+        ListenerBacklog { bytes: AtomicUsize::new(0), budget }
     }
 }
 
@@ -53,12 +38,25 @@ impl ListenerBacklog {
 #[derive(Default)]
 pub(crate) struct ConnectionBacklog {
     bytes: AtomicUsize,
+    /// The progress of all responses of the connection.
     progress: TransferProgress,
+    /// The bytes that were sent until each of the last two scans, the older one first.
+    sent_at_scans: [AtomicU64; 2],
 }
 
 impl ConnectionBacklog {
-    fn is_large(&self) -> bool {
-        self.bytes.load(Ordering::Relaxed) > LARGE
+    fn is_high(&self, listener: &ListenerBacklog) -> bool {
+        self.bytes.load(Ordering::Relaxed) > HIGH_BYTES && listener.bytes.load(Ordering::Relaxed) > listener.budget
+    }
+
+    fn is_full(&self, listener: &ListenerBacklog) -> bool {
+        self.bytes.load(Ordering::Relaxed) > FULL_BYTES
+            && listener.bytes.load(Ordering::Relaxed) / FULL_FACTOR > listener.budget
+    }
+
+    /// Returns true if nothing was sent since the scan before the last one.
+    fn is_stalled(&self) -> bool {
+        self.progress.transferred_bytes.load(Ordering::Relaxed) == self.sent_at_scans[0].load(Ordering::Relaxed)
     }
 
     /// Replaces `old` bytes of the backlog with `new` ones.
@@ -70,39 +68,57 @@ impl ConnectionBacklog {
         }
     }
 
-    /// Returns true if the client is too slow for its backlog. Call this often, because it also takes the samples.
-    pub(crate) fn is_slow(&self, now_ms: u64, stall_timeout: Duration) -> bool {
-        let bytes = self.bytes.load(Ordering::Relaxed);
-        if bytes < STEP {
+    /// Samples the progress. Returns true if the backlog was too large, and the client too slow, for the whole timeout.
+    pub(crate) fn scan(&self, listener: &ListenerBacklog, now_ms: u64, stall_timeout: Duration) -> bool {
+        let ([older, newer], sent) = (&self.sent_at_scans, self.progress.transferred_bytes.load(Ordering::Relaxed));
+        older.store(newer.swap(sent, Ordering::Relaxed), Ordering::Relaxed);
+        if !self.is_high(listener) && !self.is_full(listener) {
             self.progress.restart();
             return false;
         }
-        self.progress.is_slow(now_ms, bytes, stall_timeout)
+        self.progress.is_slow(now_ms, self.bytes.load(Ordering::Relaxed), stall_timeout)
     }
 }
 
 /// The part of the backlog that belongs to one response. Dropping it removes that part.
 pub(crate) struct ResponseBacklog {
-    pub(crate) memory: RequestMemory,
+    memory: RequestMemory,
     bytes: usize,
+    /// The length of the piece that the connection is sending.
+    piece_len: usize,
 }
 
 impl ResponseBacklog {
+    /// `unsent` is the length of the data that is ready.
     pub(crate) fn new(memory: RequestMemory, unsent: usize) -> ResponseBacklog {
-        let mut backlog = ResponseBacklog { memory, bytes: 0 };
+        let mut backlog = ResponseBacklog { memory, bytes: 0, piece_len: 0 };
         backlog.set(unsent);
         backlog
     }
 
-    /// Sets the number of bytes that were made and not sent. Less than a unit is part of the stream's own overhead.
-    pub(crate) fn set(&mut self, unsent: usize) {
+    /// Records that the connection has taken a piece of `len` bytes. They are the first of `unsent` bytes.
+    pub(crate) fn begin_piece(&mut self, len: usize, unsent: usize) {
+        self.memory.record_transfer(len);
+        self.piece_len = len;
+        self.set(unsent);
+    }
+
+    /// Records that the connection has sent its piece, if it had one.
+    pub(crate) fn end_piece(&mut self) {
+        let len = std::mem::take(&mut self.piece_len);
+        if let Some(exchange) = self.memory.exchange.as_ref().filter(|_| len > 0) {
+            exchange.connection.backlogs().0.progress.transferred_bytes.fetch_add(len as u64, Ordering::Relaxed);
+            self.set(0);
+        }
+    }
+
+    /// Less than a unit is not counted, because it is part of a stream's usual overhead.
+    fn set(&mut self, unsent: usize) {
         let Some(exchange) = &self.memory.exchange else { return };
         let bytes = if unsent < UNIT || exchange.is_counted() { 0 } else { unsent };
         if bytes != self.bytes {
             let (own, listener) = exchange.connection.backlogs();
-            own.replace(self.bytes, bytes, listener);
-            own.progress.transferred_bytes.fetch_add(self.bytes.saturating_sub(bytes) as u64, Ordering::Relaxed);
-            self.bytes = bytes;
+            own.replace(std::mem::replace(&mut self.bytes, bytes), bytes, listener);
         }
     }
 }
@@ -119,33 +135,17 @@ impl RequestMemory {
         self.exchange.iter().for_each(|exchange| exchange.is_counted_elsewhere.store(true, Ordering::Relaxed));
     }
 
-    fn backlog_is(&self, test: fn(&ListenerBacklog) -> bool) -> bool {
+    /// Returns true if calls of this connection must be refused, as far as they have changed nothing.
+    pub fn exceeds_backlog(&self) -> bool {
         let backlogs = self.exchange.as_ref().map(|exchange| exchange.connection.backlogs());
-        backlogs.is_some_and(|(own, listener)| own.is_large() && test(listener))
+        backlogs.is_some_and(|(own, listener)| own.is_full(listener) || own.is_high(listener) && own.is_stalled())
     }
 
-    /// Returns true if a new request must wait for the client to read earlier responses.
-    pub(crate) fn is_backlog_high(&self) -> bool {
-        self.backlog_is(ListenerBacklog::is_half_full)
-    }
-
-    /// Returns true if the connection may get no more responses that can be refused.
-    pub fn is_backlog_full(&self) -> bool {
-        self.backlog_is(ListenerBacklog::is_full)
-    }
-
-    /// Waits some seconds for the backlog to fall. The request keeps `kept_bytes` meanwhile, and is refused at once if
-    /// those that wait already keep too much.
-    pub(crate) async fn wait_for_backlog(&self, kept_bytes: usize) -> Result<(), MemoryExhausted> {
-        let Some(exchange) = &self.exchange else { return Ok(()) };
-        let units = u32::try_from((CALL_BYTES + kept_bytes).div_ceil(UNIT)).map_err(|_| MemoryExhausted)?;
-        let _room =
-            exchange.connection.backlogs().1.waiting_room.try_acquire_many(units).map_err(|_| MemoryExhausted)?;
-        let fallen = async {
-            while self.is_backlog_high() {
-                tokio::time::sleep(POLL_INTERVAL).await;
-            }
-        };
-        tokio::time::timeout(READ_WAIT_MAX, fallen).await.map_err(|_| MemoryExhausted)
+    /// Closes the connection if its client has not read any response for about a second.
+    pub fn abort_if_stalled(&self) {
+        if let Some(exchange) = self.exchange.as_ref().filter(|exchange| exchange.connection.backlogs().0.is_stalled())
+        {
+            exchange.connection.abort();
+        }
     }
 }

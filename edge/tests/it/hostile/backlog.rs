@@ -50,9 +50,9 @@ impl ShortResponses {
         ShortResponses { address, alive }
     }
 
-    /// Makes calls on a connection that opens no window, and waits for the heads of their responses.
-    async fn flood(&self, path: &str, calls: u32) -> TcpStream {
-        let mut greedy = connect_raw(self.address, &NO_WINDOW).await;
+    /// Makes calls on a connection with these settings that opens no window, and waits for the heads of their responses.
+    async fn flood(&self, settings: &[u8], path: &str, calls: u32) -> TcpStream {
+        let mut greedy = connect_raw(self.address, settings).await;
         greedy.write_all(&(0..calls).flat_map(|n| call(2 * n + 1, path)).collect::<Vec<u8>>()).await.unwrap();
         for _ in 0..calls {
             answer_begins(&mut greedy).await;
@@ -66,41 +66,34 @@ impl ShortResponses {
 }
 
 #[tokio::test]
-async fn unread_short_responses_hold_back_only_the_requests_of_their_own_connection() {
+async fn unread_short_responses_stop_only_the_calls_of_their_own_connection() {
     let server = ShortResponses::start(Duration::ZERO, Duration::from_secs(60)).await;
-    let _greedy = server.flood(TXN, 900).await;
-    assert!((BUDGET / 2..BUDGET).contains(&server.bytes()), "{}", server.bytes());
+    let _greedy = server.flood(&NO_WINDOW, TXN, 900).await;
+    assert!((BUDGET..BUDGET * 5 / 4).contains(&server.bytes()), "{}", server.bytes());
     assert_eq!(NormalClient::connect(server.address).await.call(RANGE).await, Code::Ok);
 }
 
 #[tokio::test]
-async fn reads_that_began_together_are_refused_once_the_backlog_is_full() {
+async fn reads_that_began_together_are_refused_once_the_backlog_is_too_large() {
     let server = ShortResponses::start(Duration::from_secs(1), Duration::from_secs(60)).await;
-    let _greedy = server.flood(RANGE, 900).await;
-    assert!((BUDGET / 2..BUDGET * 5 / 4).contains(&server.bytes()), "{}", server.bytes());
+    let _greedy = server.flood(&NO_WINDOW, RANGE, 900).await;
+    assert!((BUDGET..BUDGET * 5 / 4).contains(&server.bytes()), "{}", server.bytes());
 }
 
 #[tokio::test]
-async fn a_stalled_connection_is_closed_only_if_the_backlog_is_high() {
-    let server = ShortResponses::start(Duration::ZERO, Duration::from_secs(1)).await;
-    let mut small = server.flood(TXN, 40).await;
-    assert!(!ends_within(Duration::from_secs(3), &mut small).await);
-    drop(small);
-    let mut large = connect_raw(server.address, &NO_WINDOW).await;
-    large.write_all(&(0..900).flat_map(|n| call(2 * n + 1, TXN)).collect::<Vec<u8>>()).await.unwrap();
-    assert!(ends_within(Duration::from_secs(20), &mut large).await);
-    assert_eq!(server.bytes(), 0);
-}
-
-#[tokio::test]
-async fn requests_that_wait_for_the_backlog_are_served_when_their_client_reads() {
-    const CALLS: u32 = 150;
+async fn a_client_that_reads_may_have_four_times_the_budget() {
     let server = ShortResponses::start(Duration::ZERO, Duration::from_secs(60)).await;
-    let mut slow = connect_raw(server.address, &NO_WINDOW).await;
-    slow.write_all(&(0..CALLS).flat_map(|n| call(2 * n + 1, RANGE)).collect::<Vec<u8>>()).await.unwrap();
-    answer_begins(&mut slow).await;
-    let windows = [frame(4, 0, 0, &[0, 4, 0, 1, 0, 0]), frame(8, 0, 0, &0x7000_0000_u32.to_be_bytes())];
-    slow.write_all(&windows.concat()).await.unwrap();
-    let mut all = vec![0; CALLS as usize * SHORT];
-    tokio::time::timeout(Duration::from_secs(10), slow.read_exact(&mut all)).await.expect("none is refused").unwrap();
+    // The connection's first window takes four responses.
+    let _reading = server.flood(&[], RANGE, 900).await;
+    assert!((BUDGET * 4..BUDGET * 5).contains(&server.bytes()), "{}", server.bytes());
+}
+
+#[tokio::test]
+async fn only_a_stalled_connection_with_a_large_backlog_is_closed() {
+    let server = ShortResponses::start(Duration::ZERO, Duration::from_secs(1)).await;
+    let mut small = server.flood(&NO_WINDOW, TXN, 40).await;
+    let mut large = server.flood(&NO_WINDOW, TXN, 900).await;
+    assert!(ends_within(Duration::from_secs(20), &mut large).await);
+    assert!(!ends_within(Duration::from_secs(2), &mut small).await);
+    assert_eq!(server.bytes(), 40 * SHORT);
 }

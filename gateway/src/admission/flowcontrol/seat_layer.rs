@@ -170,7 +170,7 @@ impl<S: Handler> Handler for SeatLayer<S> {
             match call.request.extensions().get::<RequestMemory>() {
                 Some(memory) if reserves_memory(&admitted) => memory.mark_as_counted(),
                 // Thousands of its calls may have queued before the client stopped reading.
-                Some(memory) if memory.is_backlog_full() => return Err(CallFailure::Refused(MemoryExhausted.into())),
+                Some(memory) if memory.exceeds_backlog() => return Err(CallFailure::Refused(MemoryExhausted.into())),
                 _ => {}
             }
             self.inner.handle(call).await

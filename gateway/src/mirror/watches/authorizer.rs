@@ -137,7 +137,12 @@ impl WatchAuthorizer {
     /// heartbeat has confirmed it by then.
     async fn check_in_turn(&self, state: &MirrorState, identity: CallerIdentity, turns: &Semaphore) -> CallerIdentity {
         let accepted_at = self.0.lock().get(&identity).and_then(|rights| rights.accepted_at);
-        let _turn = OptionFuture::from(accepted_at.map(|_| turns.acquire())).await;
+        let mut auth_revision = state.auth_revision.subscribe();
+        let _turn = tokio::select! {
+            turn = turns.acquire(), if accepted_at.is_some() => Some(turn),
+            // A JWT of an earlier revision is refused without a call, so it needs no turn.
+            _ = auth_revision.wait_for(|now| accepted_at.is_none() || accepted_at < *now) => None,
+        };
         if accepted_at.is_some() && accepted_at == confirmed_revision(state).map(|(revision, _)| revision) {
             return identity;
         }

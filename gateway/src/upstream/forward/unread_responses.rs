@@ -32,7 +32,10 @@ const UNREAD_TIMEOUT: Duration = Duration::from_secs(8);
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
 /// A window counts as full from this size on, because the upstream sends whole frames.
 const FULL: usize = STREAM_WINDOW as usize / 4 * 3;
-/// A client's connection is closed if this many of its responses are overdue at once. A member of ours sends only some
+/// Maximum size of all unread responses together. Responses that have been unread for less than [`GRACE_PERIOD`] may
+/// exceed it.
+const UNREAD_MAX: usize = 128 << 20;
+/// A stalled connection is closed if this many of its responses are overdue at once. A member of ours sends only some
 /// long messages at a time, so the client's other streams would block it again and again.
 const OVERDUE_MAX: usize = 16;
 /// A client that leaves a response unread for no longer than this counts as reading.
@@ -57,11 +60,11 @@ struct UnreadStream {
 }
 
 impl UnreadResponses {
-    /// Checks the responses regularly and never returns. Those within [`GRACE_PERIOD`] may exceed `unread_max` bytes.
-    pub(crate) async fn run(self: Arc<UnreadResponses>, unread_max: usize) {
+    /// Checks the responses regularly and never returns.
+    pub(crate) async fn run(self: Arc<UnreadResponses>) {
         loop {
             tokio::time::sleep(SCAN_INTERVAL).await;
-            self.give_up(unread_max);
+            self.give_up(UNREAD_MAX);
         }
     }
 
@@ -96,7 +99,7 @@ impl UnreadResponses {
                     let count = overdue.entry(address).or_default();
                     *count += usize::from(is_overdue);
                     if *count == OVERDUE_MAX {
-                        memory.abort_connection();
+                        memory.abort_if_stalled();
                     }
                 }
             }

@@ -47,7 +47,7 @@ async fn b25_a_read_that_comes_during_a_round_waits_for_the_next_one() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn reads_that_find_no_memory_to_wait_for_a_round_are_passed_on() {
+async fn without_memory_to_wait_for_a_round_gets_are_passed_on_and_lists_are_refused() {
     let etcd = FakeEtcd::new();
     etcd.put("k", "v");
     let setup = Setup::over(etcd, MirrorConfig { waiting_bytes_max: 80 << 10, ..MirrorConfig::default() }).await;
@@ -56,11 +56,16 @@ async fn reads_that_find_no_memory_to_wait_for_a_round_are_passed_on() {
         sleep(Duration::from_millis(10)).await;
         setup.etcd.hold(false);
     };
-    let (responses, ()) = tokio::join!(futures::future::join_all((0..25).map(|_| setup.get("k"))), released);
-    assert!(responses.iter().all(|response| value(response) == "v"));
-    assert_eq!((setup.served("hit"), setup.served("lagging")), (10.0, 15.0));
+    let list = pb::RangeRequest { key: "k".into(), range_end: "l".into(), ..Default::default() };
+    let gets = futures::future::join_all((0..25).map(|_| setup.get("k")));
+    let lists = futures::future::join_all((0..12).map(|_| setup.range(&list, None)));
+    let (gets, lists, ()) = tokio::join!(gets, lists, released);
+    assert!(gets.iter().all(|response| value(response) == "v"));
+    let refusals: Vec<_> = lists.into_iter().filter_map(Result::err).map(|(code, _)| code).collect();
+    assert_eq!(refusals, [8, 8]);
+    assert_eq!((setup.served("hit"), setup.served("lagging")), (20.0, 15.0));
     setup.get("k").await;
-    assert_eq!(setup.served("hit"), 11.0);
+    assert_eq!(setup.served("hit"), 21.0);
 }
 
 #[tokio::test(start_paused = true)]
