@@ -277,3 +277,16 @@ fn only_ranges_at_the_top_make_a_txn_a_read() {
     assert_eq!(is(vec![serializable(true)], vec![put_op("a", "")]), (false, false));
     assert_eq!(is(vec![txn_op(vec![serializable(true)])], vec![]), (false, false));
 }
+
+#[test]
+fn a_txn_without_its_ranges_has_the_same_effect_and_the_same_errors() {
+    let mut keyspace = store(&[("a", "1")]);
+    let mut run = |request| txn_without_ranges(&mut keyspace.write(), &|_| false, &request);
+    let future = of(vec![put_op("never", "1"), txn_op(vec![range_op("a", 9)])]);
+    assert_eq!(run(future).unwrap_err(), Error::FutureRev);
+    let result = run(of(vec![range_op("a", 0), txn_op(vec![range_op("a", 0), put_op("b", "2")])])).unwrap();
+    let [OpResult::Nothing, OpResult::Txn(nested)] = &result.responses[..] else { panic!("{result:?}") };
+    assert!(matches!(nested.responses[..], [OpResult::Nothing, OpResult::Put(_)]), "{nested:?}");
+    keyspace.publish();
+    assert_eq!(keys(&keyspace.reader(), &everything()), ["a", "b"]);
+}

@@ -94,6 +94,18 @@ pub fn txn(txn: &mut WriteTxn<'_>, leases: &impl Leases, request: &TxnRequest) -
     Ok(TxnResult { revision: txn.revision(), ..result })
 }
 
+/// Has the same effect and the same errors as [`txn`], for a Txn whose response nobody needs. Its ranges have no result.
+pub fn txn_without_ranges(
+    txn: &mut WriteTxn<'_>,
+    leases: &impl Leases,
+    request: &TxnRequest,
+) -> Result<TxnResult, Error> {
+    let mut plan = TxnPlan::checked(&txn.snapshot(), leases, request)?;
+    plan.skip_ranges();
+    let result = plan.execute(&mut TxnAccess::Write(txn))?;
+    Ok(TxnResult { revision: txn.revision(), ..result })
+}
+
 /// Evaluates a read-only Txn, see [`is_read_only`].
 pub fn txn_read(snapshot: &Snapshot<'_>, request: &TxnRequest) -> Result<TxnResult, Error> {
     let result = TxnPlan::checked(snapshot, &|_| true, request)?.execute(&mut TxnAccess::Read(snapshot))?;
@@ -156,6 +168,16 @@ impl<'t> TxnPlan<'t> {
             }
         }
         Ok(())
+    }
+
+    fn skip_ranges(&mut self) {
+        for step in &mut self.steps {
+            match step {
+                TxnStep::Range(_) => *step = TxnStep::Nothing,
+                TxnStep::Txn(plan) => plan.skip_ranges(),
+                TxnStep::Put(..) | TxnStep::DeleteRange(_) | TxnStep::Nothing => {}
+            }
+        }
     }
 
     /// Runs the steps. It cannot fail for a write txn that has passed [`TxnPlan::check`].

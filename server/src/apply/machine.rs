@@ -5,10 +5,11 @@ use std::{sync::Arc, time::Instant};
 use forebay_keyspace::{Batch, Keyspace, eval};
 use forebay_proto::{
     Error, KeyRange,
-    etcdserverpb::{alarm_request::AlarmAction, *},
+    etcdserverpb::{alarm_request::AlarmAction, request_op::Request as Op, *},
     leasepb,
     membershippb::ClusterMemberAttrSetRequest,
     raftpb::ConfState,
+    txn_operations,
 };
 use forebay_storage::{
     failpoint::{Point, reach},
@@ -189,7 +190,14 @@ impl ReplicatedState {
     ///
     /// Alarms are checked first, then permissions, then the request itself. This order is etcd's, and determines the
     /// error if there are several reasons to refuse.
-    pub fn apply(&mut self, request: &InternalRaftRequest, index: u64, now: Instant) -> Option<ApplyResult> {
+    ///
+    /// `is_awaited` tells if a client of this member needs the result. Only then are the lists of a txn evaluated.
+    pub fn apply(
+        &mut self,
+        request: &InternalRaftRequest,
+        EntryPosition { index, now }: EntryPosition,
+        is_awaited: impl FnOnce() -> bool,
+    ) -> Option<ApplyResult> {
         let caller = &Caller::of_entry(request.header.as_ref());
         if let Err(error) = alarms::check(request, |alarm| self.alarms.any(alarm)) {
             return Some(Err(error));
@@ -197,7 +205,7 @@ impl ReplicatedState {
         Some(if let Some(put) = &request.put {
             self.authorize(caller, request).and_then(|()| self.put(put))
         } else if let Some(txn) = &request.txn {
-            self.authorize(caller, request).and_then(|()| self.txn(txn))
+            self.authorize(caller, request).and_then(|()| self.txn(txn, is_awaited))
         } else if let Some(delete) = &request.delete_range {
             self.authorize(caller, request).and_then(|()| self.delete_range(delete))
         } else if let Some(compaction) = &request.compaction {
@@ -272,11 +280,14 @@ impl ReplicatedState {
         Ok(Outcome::DeleteRange(result))
     }
 
-    fn txn(&mut self, request: &TxnRequest) -> ApplyResult {
+    fn txn(&mut self, request: &TxnRequest, is_awaited: impl FnOnce() -> bool) -> ApplyResult {
+        let has_lists =
+            txn_operations(request).any(|op| matches!(op, Op::RequestRange(list) if !list.range_end.is_empty()));
+        let evaluate = if has_lists && !is_awaited() { eval::txn_without_ranges } else { eval::txn };
         let mut keyspace = self.keyspace.lock();
         let mut txn = keyspace.write();
         // Ranges can take seconds, and tasks that wait for the lease table would block all other calls meanwhile.
-        let result = eval::txn(&mut txn, &|id| self.lessor.lock().exists(id), request)?;
+        let result = evaluate(&mut txn, &|id| self.lessor.lock().exists(id), request)?;
         let mut lessor = self.lessor.lock();
         txn.changes().iter().for_each(|change| lessor.observe(change));
         self.quotas.observe(txn.changes());

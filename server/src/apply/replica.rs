@@ -20,7 +20,7 @@ use forebay_storage::{
 };
 use parking_lot::Mutex;
 
-use super::{ApplyResult, Outcome, ReplicatedState, describe, read_entry, warn_of_v2_keys};
+use super::{ApplyResult, EntryPosition, Outcome, ReplicatedState, describe, read_entry, warn_of_v2_keys};
 use crate::{
     backend::Backend,
     clock::Clock,
@@ -118,7 +118,8 @@ impl StateMachine for Replica {
                 now = self.clock.now();
             }
             self.applying = Some((entry.index(), entry.term(), kind));
-            let applied = self.machine.apply(&request, entry.index(), now);
+            let position = EntryPosition { index: entry.index(), now };
+            let applied = self.machine.apply(&request, position, || self.waiters.contains(id));
             let outcome = applied.ok_or_else(|| {
                 apply_error(entry, kind.name(), &"this version does not support this kind of request")
             })?;

@@ -61,6 +61,11 @@ impl<T> Waiters<T> {
         receiver
     }
 
+    /// Returns true if a caller waits for this request.
+    pub fn contains(&self, id: u64) -> bool {
+        self.waiting.lock().contains_key(&id)
+    }
+
     /// The number of waiting callers.
     pub fn len(&self) -> usize {
         self.waiting.lock().len()
