@@ -267,6 +267,12 @@ impl Lessor {
         self.order.iter().take_while(|(expiry, _)| *expiry <= now).take(limit).map(|(_, id)| *id).collect()
     }
 
+    /// Gives the leases that would expire within `time` twice that time. Leases that have expired stay so.
+    pub fn postpone_expiries(&mut self, now: Instant, time: Duration) {
+        let soon: Vec<i64> = self.order.range((now, i64::MAX)..(now + time, i64::MAX)).map(|(_, id)| *id).collect();
+        soon.into_iter().for_each(|id| self.extend(id, now, 2 * time));
+    }
+
     /// Makes this lessor primary in `term`.
     ///
     /// Each lease now runs for the remaining TTL of its last checkpoint, or else for its full TTL, and additionally for
@@ -379,6 +385,17 @@ mod tests {
         let now = start();
         lessor.promote(1, now, Duration::ZERO);
         (lessor, now)
+    }
+
+    #[test]
+    fn only_leases_that_are_about_to_expire_are_postponed() {
+        let (mut lessor, start) = primary();
+        for (id, ttl) in [(1, 2), (2, 4), (3, 9)] {
+            lessor.grant(id, ttl, start).unwrap();
+        }
+        lessor.postpone_expiries(start + seconds(3), seconds(2));
+        let expired = [6, 7, 9].map(|after| lessor.expired(start + seconds(after), 10));
+        assert_eq!(expired, [vec![1], vec![1, 2], vec![1, 2, 3]]);
     }
 
     #[test]

@@ -20,6 +20,9 @@ const STALL_MIN: Duration = Duration::from_secs(2);
 const DEFRAGMENT_WAIT_MAX: Duration = Duration::from_secs(30);
 /// After this time, health checks that need raft fail.
 const STALL_UNHEALTHY: Duration = Duration::from_secs(5);
+/// While the thread is blocked, each lease keeps at least this time, so that its client can renew it afterwards.
+const LEASE_GRACE: Duration = Duration::from_secs(1);
+const LESSOR_WAIT_MAX: Duration = Duration::from_millis(5);
 /// The text of the log line and of the failed health check.
 pub(crate) const STALLED: &str = "this member is stalled, probably because of its disk";
 
@@ -75,7 +78,8 @@ impl StallDetector {
     }
 }
 
-/// Keeps the member's metric and state of stalls current, and records its outages. Ends when the member stops.
+/// Keeps the member's metric and state of stalls current, records its outages, and keeps leases from expiring
+/// during a stall. Ends when the member stops.
 pub(crate) async fn watch_raft_thread(member: Member) {
     let work = async {
         member.0.raft.replayed().await;
@@ -84,6 +88,12 @@ pub(crate) async fn watch_raft_thread(member: Member) {
             sleep(INTERVAL).await;
             let before = detector.stall();
             detector.observe(member.0.raft.activity());
+            // Renewals wait for the thread too. It may hold the lease table, and must not block this task.
+            if detector.since_progress >= member.config().election_timeout
+                && let Some(mut lessor) = member.0.lessor.try_lock_for(LESSOR_WAIT_MAX)
+            {
+                lessor.postpone_expiries(Instant::now(), LEASE_GRACE);
+            }
             let stalled_for = detector.stall().unwrap_or_default();
             member.0.stall.is_unhealthy.store(stalled_for >= STALL_UNHEALTHY, Ordering::Relaxed);
             member.metrics().stalled_seconds.set(stalled_for.as_secs().cast_signed());

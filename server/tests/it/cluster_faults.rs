@@ -115,6 +115,25 @@ async fn k17_a_renewal_that_waits_for_slow_disks_lasts_as_long_as_its_response_s
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn k17_a_lease_can_be_renewed_after_a_stall_that_was_longer_than_its_ttl() {
+    let disk = SimDisk::new();
+    let cluster = Cluster::start_on(vec![Arc::new(disk.clone())], |config| config.unsafe_no_fsync = false).await;
+    let member = &cluster.nodes[cluster.leader().await];
+    member.grant(grant(7, 4)).await.unwrap();
+    member.grant(grant(8, 4)).await.unwrap();
+    disk.slow_down(Duration::from_secs(6));
+    let recovering = async {
+        eventually("the stall", || async { member.metric("forebay_server_stalled_seconds") > 0.0 }).await;
+        disk.slow_down(Duration::ZERO);
+    };
+    tokio::join!(put_with_retries(member, "k"), recovering);
+    assert_eq!(renew(member, 7).await.unwrap(), 4);
+    eventually("the other lease ends", || async { member.metric("etcd_debugging_server_lease_expired_total") > 0.0 })
+        .await;
+    assert_eq!(renew(member, 8).await.unwrap(), 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn k17_a_stalled_member_says_so_and_names_no_leader_while_the_others_go_on() {
     let disks: Vec<SimDisk> = (0..3).map(|_| SimDisk::new()).collect();
     let own = |disk: &SimDisk| Arc::new(disk.clone()) as Arc<dyn Disk>;
