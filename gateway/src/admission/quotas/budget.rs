@@ -224,13 +224,23 @@ type BudgetName = (Arc<str>, Bytes);
 /// From this number of budgets on, unused ones are dropped.
 const BUDGETS_MAX: usize = 10_000;
 
+/// Drops the emptier half of the unused budgets. The operator needs to see the full ones.
+fn drop_emptiest(budgets: &mut HashMap<BudgetName, Arc<ObjectBudget>>) {
+    let share = |budget: &ObjectBudget| budget.known().unwrap_or(0) as f64 / budget.limit.max(1) as f64;
+    let unused = budgets.extract_if(|_, budget| Arc::strong_count(budget) == 1);
+    let mut unused: Vec<_> = unused.map(|(name, budget)| (share(&budget), name, budget)).collect();
+    unused.sort_unstable_by(|a, b| b.0.total_cmp(&a.0));
+    unused.truncate(unused.len() / 2);
+    budgets.extend(unused.into_iter().map(|(_, name, budget)| (name, budget)));
+}
+
 impl ObjectBudgets {
     pub(super) fn of(&self, quota: &Quota, key: &[u8], limit: u64) -> Arc<ObjectBudget> {
         let prefix = quota.budget(key).unwrap_or(&quota.prefix);
         let name = (Arc::from(quota.name.as_str()), Bytes::copy_from_slice(prefix));
         let mut budgets = self.0.lock();
-        if budgets.len() >= BUDGETS_MAX {
-            budgets.retain(|_, budget| Arc::strong_count(budget) > 1);
+        if budgets.len() >= BUDGETS_MAX && !budgets.contains_key(&name) {
+            drop_emptiest(&mut budgets);
         }
         let budget = budgets.entry(name).or_insert_with(|| Arc::new(ObjectBudget::new(&quota.name, prefix, limit)));
         if budget.limit != limit {
@@ -273,5 +283,25 @@ impl ObjectBudgets {
             Some(BudgetUsage { quota: Arc::clone(quota), prefix, resource: "objects", used, hard: budget.limit })
         });
         usage.collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_fuller_budgets_and_those_in_use_are_kept() {
+        let budget = |objects: u8| {
+            let budget = Arc::new(ObjectBudget::new("q", &[objects], 10));
+            budget.count(objects.into());
+            (("q".into(), vec![objects].into()), budget)
+        };
+        let (name, in_use) = budget(0);
+        let mut budgets = (1..=6).map(budget).chain([(name, Arc::clone(&in_use))]).collect();
+        drop_emptiest(&mut budgets);
+        let mut kept: Vec<_> = budgets.values().filter_map(|budget| budget.known()).collect();
+        kept.sort_unstable();
+        assert_eq!(kept, [0, 4, 5, 6]);
     }
 }

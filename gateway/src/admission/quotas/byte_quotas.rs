@@ -47,8 +47,11 @@ pub(super) fn own_byte_quotas<'p>(
     active_policy: &'p ActivePolicy,
     mode: Mode,
 ) -> impl Iterator<Item = &'p Quota> + Clone {
-    let quotas = active_policy.policy.quotas.iter().filter(move |quota| quota.mode == mode && counts_bytes(quota));
-    quotas.filter(|quota| !shared.upstream_quotas.holds(quota))
+    active_policy.policy.quotas.iter().filter(move |quota| is_own_byte_quota(shared, quota, mode))
+}
+
+fn is_own_byte_quota(shared: &AdmissionState, quota: &Quota, mode: Mode) -> bool {
+    quota.mode == mode && counts_bytes(quota) && !shared.upstream_quotas.holds(quota)
 }
 
 fn counts_bytes(quota: &Quota) -> bool {
@@ -108,7 +111,8 @@ impl<S> QuotaLayer<S> {
             let active_policy = shared.active_policy.load_full();
             let quotas = own_byte_quotas(shared, &active_policy, Mode::Enforce);
             let mut counted = None;
-            for quota in quotas.clone().filter(concerns) {
+            let concerned = active_policy.policy.quotas.iter().filter(concerns);
+            for quota in concerned.filter(|quota| is_own_byte_quota(shared, quota, Mode::Enforce)) {
                 let mirror = self.counting_mirror(quota, until).await?;
                 counted = counted.or(mirror.map(|mirror| (quota, mirror)));
             }

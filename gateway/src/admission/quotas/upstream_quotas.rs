@@ -5,6 +5,7 @@
 //! quotas. The gateway enforces the quotas that the upstream does not.
 
 use std::{
+    collections::HashMap,
     sync::{Arc, Once},
     time::Duration,
 };
@@ -45,7 +46,8 @@ pub(crate) struct UpstreamQuotas {
 
 #[derive(Clone, Default)]
 struct QuotaReport {
-    quotas: Vec<Quota>,
+    /// The confirmed quotas by name, because each write looks up all of the policy's.
+    quotas: HashMap<String, Quota>,
     /// The quotas that the upstream enforces under the policy's name, although the policy enforces none.
     leftover: Vec<Quota>,
     usage: Vec<BudgetUsage>,
@@ -59,12 +61,12 @@ impl UpstreamQuotas {
     /// Returns true if the upstream enforces this quota.
     pub(in crate::admission) fn holds(&self, quota: &Quota) -> bool {
         let report = self.report.load();
-        !report.is_declined && report.quotas.contains(quota)
+        !report.is_declined && report.quotas.get(&quota.name) == Some(quota)
     }
 
     /// Returns true if the upstream enforced this quota when the gateway was last allowed to ask.
     pub(super) fn held_last(&self, quota: &Quota) -> bool {
-        self.report.load().quotas.contains(quota)
+        self.report.load().quotas.get(&quota.name) == Some(quota)
     }
 
     /// Returns true if the upstream enforces a quota of this name, although the policy enforces none.
@@ -120,7 +122,11 @@ impl UpstreamQuotas {
         let usage = usage_of(&confirmed, response);
         let own = policy.enforced_quotas();
         let leftover = if own.is_empty() { confirmed.clone() } else { Vec::new() };
-        let quotas = own.into_iter().filter(|quota| confirmed.contains(quota)).collect();
+        let quotas = own
+            .into_iter()
+            .filter(|quota| confirmed.contains(quota))
+            .map(|quota| (quota.name.clone(), quota))
+            .collect();
         self.report.store(Arc::new(QuotaReport { quotas, leftover, usage, ..QuotaReport::default() }));
     }
 
@@ -273,7 +279,8 @@ mod tests {
         let json = r#"{"quotas":[{"name":"small","prefix":"/q/","hard":{"objects":3}}]}"#;
         let quotas = quotas_from_json(json.as_bytes()).unwrap();
         let upstream = UpstreamQuotas::default();
-        upstream.report.store(Arc::new(QuotaReport { quotas: quotas.clone(), ..QuotaReport::default() }));
+        let by_name = quotas.iter().map(|quota| (quota.name.clone(), quota.clone())).collect();
+        upstream.report.store(Arc::new(QuotaReport { quotas: by_name, ..QuotaReport::default() }));
         for denial in [Error::PermissionDenied, Error::UserNotFound] {
             upstream.record_failure(&denial.into());
             assert!(upstream.held_last(&quotas[0]) && upstream.is_denied(), "{denial}");

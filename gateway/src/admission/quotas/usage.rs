@@ -30,7 +30,8 @@ const RECOUNTS_MAX: usize = 2;
 const COUNT_MAX: Duration = Duration::from_secs(2);
 /// Budgets of one quota that are counted at most.
 const BUDGETS_MAX: usize = 1_000;
-/// With more budgets, a quota is counted in the mirror. For each one, the upstream would count all keys after it.
+/// With more budgets, or more quotas, folders are counted in the mirror. For each one, the upstream would count all
+/// keys after it.
 const UPSTREAM_BUDGETS_MAX: usize = 20;
 
 impl Admission {
@@ -119,7 +120,9 @@ impl AdmissionState {
         let Some(limit) = quota.hard.objects else { return Ok(()) };
         let (shared, owned) = (self.clone(), quota.clone());
         let count_in_mirror = move || {
-            let folders = shared.mirrored_folders(&owned).filter(|folders| folders.len() > UPSTREAM_BUDGETS_MAX);
+            let quotas = shared.active_policy.load().policy.quotas.len();
+            let folders =
+                shared.mirrored_folders(&owned).filter(|folders| folders.len().max(quotas) > UPSTREAM_BUDGETS_MAX);
             folders.map(|folders| shared.record_fullest(&owned, limit, folders)).is_some()
         };
         // There may be as many folders as keys, which takes too long for a thread that serves clients.
