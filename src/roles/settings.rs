@@ -23,11 +23,15 @@ pub(super) fn member_limits(config: &ServerConfig) -> ListenerLimits {
     }
     let limits = match forebay_server::memory_limit(config.member.memory_limit) {
         0 => limits,
-        memory => ListenerLimits {
-            max_answer_bytes: limits.max_answer_bytes.min(usize::try_from(memory / 8).unwrap_or(usize::MAX)),
-            max_resident_bytes: Some(memory / 100 * forebay_server::DELAY_MESSAGES_PERCENT),
-            ..limits
-        },
+        memory => {
+            let eighth = usize::try_from(memory / 8).unwrap_or(usize::MAX);
+            ListenerLimits {
+                max_answer_bytes: limits.max_answer_bytes.min(eighth),
+                max_backlog_bytes: limits.max_backlog_bytes.min(eighth),
+                max_resident_bytes: Some(memory / 100 * forebay_server::DELAY_MESSAGES_PERCENT),
+                ..limits
+            }
+        }
     };
     warn_about_request_limit(config.member.max_message_bytes(), &limits);
     limits
@@ -89,6 +93,7 @@ pub(super) fn gateway_limits(config: &GatewayConfig) -> ListenerLimits {
         max_connections: config.max_connections,
         max_connections_per_source: config.max_connections_per_address,
         idle_timeout: config.idle_timeout,
+        max_backlog_bytes: limits.max_backlog_bytes.min(config.memory_limit / 2),
         ..limits
     }
 }

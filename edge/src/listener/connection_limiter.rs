@@ -120,7 +120,7 @@ impl ConnectionActivity {
 
 impl ConnectionLimiter {
     pub(super) fn new(limits: ListenerLimits) -> Arc<ConnectionLimiter> {
-        let (budget, backlog) = (MemoryBudget::new(&limits), ListenerBacklog::new(limits.max_answer_bytes));
+        let (budget, backlog) = (MemoryBudget::new(&limits), ListenerBacklog::new(limits.max_backlog_bytes));
         let alarm = Mutex::new(LimitAlarm::new(limits.full_ports.clone()));
         let (start, connections) = (Instant::now(), Mutex::default());
         Arc::new(ConnectionLimiter { limits, budget, backlog, alarm, start, connections })

@@ -37,8 +37,10 @@ pub struct ListenerLimits {
     ///
     /// When it is used up, long responses wait, and ranges are refused after a while. Long requests can use a reserve
     /// of another quarter meanwhile, and are refused beyond that. Requests that need more than an eighth of it at once
-    /// share one half. Short and forwarded responses have a backlog with the same budget.
+    /// share one half.
     pub max_answer_bytes: usize,
+    /// Memory for short and forwarded responses that wait for their clients. Clients that read may use four times this.
+    pub max_backlog_bytes: usize,
     /// How long a client may stop reading a long response, or sending a long request, while other requests need the
     /// memory. A client must also be fast enough to finish within thirty times this duration.
     pub answer_timeout: Duration,
@@ -61,6 +63,7 @@ impl Default for ListenerLimits {
             full_ports: FullPortsGauge::default(),
             idle_timeout: Duration::from_secs(30 * 60),
             max_answer_bytes: 128 << 20,
+            max_backlog_bytes: 128 << 20,
             answer_timeout: Duration::from_secs(10),
             max_resident_bytes: None,
         }

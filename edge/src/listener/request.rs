@@ -21,6 +21,7 @@ use super::{
 };
 use crate::{
     Api, Body, BoxError, Request, Response,
+    grpc::PREFIX,
     http::plain_response::{refused, refused_request},
     tls::TlsPeer,
 };
@@ -81,7 +82,13 @@ impl ConnectionContext<'_> {
                 Err(_) => response,
             };
             let backlog = ResponseBacklog::new(memory, response.body().uncounted());
-            response.map(|body| ResponseBody { body, rest: Bytes::new(), backlog, _open: open })
+            response.map(|body| ResponseBody {
+                body,
+                rest: Bytes::new(),
+                announced: (!is_grpc).then_some(0),
+                backlog,
+                _open: open,
+            })
         })
     }
 }
@@ -127,12 +134,21 @@ fn too_many_requests(is_grpc: bool) -> Response {
 /// The largest piece that a connection gets at once. It asks for the next piece only if the client reads, so small
 /// pieces show if a client still reads a long response.
 const PIECE: usize = 64 << 10;
+/// The part of a forwarded message that a gateway receives although its client does not read.
+const BUFFERED_MAX: usize = 256 << 10;
+
+/// The length of the gRPC message that begins in `data`, with its prefix; 0 if the prefix is incomplete.
+fn framed_len(data: &[u8]) -> usize {
+    data.first_chunk::<PREFIX>().map_or(0, |[_, len @ ..]| PREFIX + u32::from_be_bytes(*len) as usize)
+}
 
 /// The body of a response. It keeps the request open until the response was sent or given up, and reports progress.
 pub(super) struct ResponseBody {
     body: Body,
     /// The rest of data that was too long for one piece.
     rest: Bytes,
+    /// The bytes of the first gRPC message that the body has not yielded yet; `None` before its first piece.
+    announced: Option<usize>,
     backlog: ResponseBacklog,
     _open: RequestGuard,
 }
@@ -147,13 +163,17 @@ impl http_body::Body for ResponseBody {
         if self.rest.is_empty() {
             let frame = ready!(Pin::new(&mut self.body).poll_frame(cx));
             match frame.map(|frame| frame.map(Frame::into_data)) {
-                Some(Ok(Ok(data))) => self.rest = data,
+                Some(Ok(Ok(data))) => {
+                    let announced = self.announced.unwrap_or_else(|| framed_len(&data));
+                    (self.announced, self.rest) = (Some(announced.saturating_sub(data.len())), data);
+                }
                 Some(Ok(Err(other))) => return Poll::Ready(Some(Ok(other))),
                 Some(Err(error)) => return Poll::Ready(Some(Err(error))),
                 None => return Poll::Ready(None),
             }
         }
-        let (len, unsent) = (self.rest.len().min(PIECE), self.rest.len());
+        let len = self.rest.len().min(PIECE);
+        let unsent = self.rest.len() + self.announced.unwrap_or(0).min(BUFFERED_MAX);
         self.backlog.begin_piece(len, unsent);
         Poll::Ready(Some(Ok(Frame::data(self.rest.split_to(len)))))
     }

@@ -45,7 +45,7 @@ impl ShortResponses {
                 grpc::reply(Bytes::from_owner(CountedData(vec![0; SHORT], alive)))
             }
         };
-        let limits = ListenerLimits { max_answer_bytes: BUDGET, answer_timeout, ..ListenerLimits::default() };
+        let limits = ListenerLimits { max_backlog_bytes: BUDGET, answer_timeout, ..ListenerLimits::default() };
         tokio::spawn(serve(listener, answer, limits, Drain::default(), Duration::from_secs(1)));
         ShortResponses { address, alive }
     }
