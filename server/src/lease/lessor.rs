@@ -60,6 +60,8 @@ struct Lease {
     /// Set for a lease that was read from the db file, until the log has a checkpoint of it. Most files do not store
     /// checkpoints, so other members may know a checkpoint that this member has forgotten.
     is_from_file: bool,
+    /// The number of the stall during which its expiry was postponed, if that was after its last renewal.
+    postponed_in: Option<u8>,
     /// The time at which the lease expires. Set only by a primary lessor.
     expiry: Option<Instant>,
     /// Set if a revoke was proposed: the time at which it counts as lost.
@@ -198,6 +200,7 @@ impl Lessor {
         }
         let was_checkpointed = lease.remaining_ttl > 0 || lease.checkpoints_awaited > 0 || lease.is_from_file;
         let ttl = lease.ttl;
+        lease.postponed_in = None;
         self.extend(id, now, from_seconds(ttl));
         Renewal::Renewed { ttl, was_checkpointed }
     }
@@ -268,9 +271,16 @@ impl Lessor {
     }
 
     /// Gives the leases that would expire within `time` twice that time. Leases that have expired stay so.
-    pub fn postpone_expiries(&mut self, now: Instant, time: Duration) {
+    ///
+    /// `stall` is the number of the present stall. A lease survives only one without a renewal, or it would never
+    /// expire on a disk that is always slow.
+    pub fn postpone_expiries(&mut self, stall: u8, now: Instant, time: Duration) {
         let soon: Vec<i64> = self.order.range((now, i64::MAX)..(now + time, i64::MAX)).map(|(_, id)| *id).collect();
-        soon.into_iter().for_each(|id| self.extend(id, now, 2 * time));
+        for id in soon {
+            if self.leases.get_mut(&id).is_some_and(|lease| *lease.postponed_in.get_or_insert(stall) == stall) {
+                self.extend(id, now, 2 * time);
+            }
+        }
     }
 
     /// Makes this lessor primary in `term`.
@@ -347,6 +357,7 @@ impl Lease {
             remaining_ttl: 0,
             checkpoints_awaited: 0,
             is_from_file: false,
+            postponed_in: None,
             expiry: None,
             revoke_retry: None,
             checkpoint: None,
@@ -393,9 +404,23 @@ mod tests {
         for (id, ttl) in [(1, 2), (2, 4), (3, 9)] {
             lessor.grant(id, ttl, start).unwrap();
         }
-        lessor.postpone_expiries(start + seconds(3), seconds(2));
+        lessor.postpone_expiries(1, start + seconds(3), seconds(2));
         let expired = [6, 7, 9].map(|after| lessor.expired(start + seconds(after), 10));
         assert_eq!(expired, [vec![1], vec![1, 2], vec![1, 2, 3]]);
+    }
+
+    #[test]
+    fn only_a_renewed_lease_survives_a_second_stall() {
+        let (mut lessor, start) = primary();
+        for id in [1, 2] {
+            lessor.grant(id, 2, start).unwrap();
+        }
+        for after in 1..=5 {
+            lessor.postpone_expiries(1, start + seconds(after), seconds(1));
+        }
+        assert!(matches!(lessor.renew(2, start + seconds(5)), Renewal::Renewed { .. }));
+        lessor.postpone_expiries(2, start + seconds(6), seconds(1));
+        assert_eq!(lessor.expired(start + seconds(7), 10), [1]);
     }
 
     #[test]

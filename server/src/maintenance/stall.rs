@@ -84,15 +84,16 @@ pub(crate) async fn watch_raft_thread(member: Member) {
     let work = async {
         member.0.raft.replayed().await;
         let mut detector = StallDetector::new(member.config().election_timeout, member.0.raft.activity());
+        let mut pauses = 0_u8;
         loop {
             sleep(INTERVAL).await;
-            let before = detector.stall();
+            let (before, was_paused) = (detector.stall(), detector.since_progress >= member.config().election_timeout);
             detector.observe(member.0.raft.activity());
+            let is_paused = detector.since_progress >= member.config().election_timeout;
+            pauses = pauses.wrapping_add(u8::from(is_paused && !was_paused));
             // Renewals wait for the thread too. It may hold the lease table, and must not block this task.
-            if detector.since_progress >= member.config().election_timeout
-                && let Some(mut lessor) = member.0.lessor.try_lock_for(LESSOR_WAIT_MAX)
-            {
-                lessor.postpone_expiries(Instant::now(), LEASE_GRACE);
+            if is_paused && let Some(mut lessor) = member.0.lessor.try_lock_for(LESSOR_WAIT_MAX) {
+                lessor.postpone_expiries(pauses, Instant::now(), LEASE_GRACE);
             }
             let stalled_for = detector.stall().unwrap_or_default();
             member.0.stall.is_unhealthy.store(stalled_for >= STALL_UNHEALTHY, Ordering::Relaxed);

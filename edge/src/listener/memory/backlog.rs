@@ -125,6 +125,8 @@ impl ResponseBacklog {
 
 impl Drop for ResponseBacklog {
     fn drop(&mut self) {
+        // The connection does not ask for more after the last piece of a body without trailers.
+        self.end_piece();
         self.set(0);
     }
 }
