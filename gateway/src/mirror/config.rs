@@ -20,8 +20,8 @@ pub struct MirrorConfig {
     pub max_bytes: u64,
     /// The memory that the whole process may use. A watcher is cancelled if its message would exceed this.
     pub process_bytes_max: u64,
-    /// The memory for gets that wait for the upstream; further ones are passed on. Lists have as much again, and further
-    /// ones are refused.
+    /// The memory for gets that wait for the upstream; further ones are passed on. Lists have as much again, and
+    /// further ones are refused.
     pub waiting_bytes_max: usize,
     /// The directory for the mirror's file. With a file, only the keys must fit into memory.
     pub dir: Option<PathBuf>,

@@ -94,7 +94,7 @@ pub fn txn(txn: &mut WriteTxn<'_>, leases: &impl Leases, request: &TxnRequest) -
     Ok(TxnResult { revision: txn.revision(), ..result })
 }
 
-/// Has the same effect and the same errors as [`txn`], for a Txn whose response nobody needs. Its ranges have no result.
+/// Has the same effect and errors as [`txn`], for a Txn whose response nobody needs. Its ranges have no result.
 pub fn txn_without_ranges(
     txn: &mut WriteTxn<'_>,
     leases: &impl Leases,

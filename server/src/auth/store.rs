@@ -354,8 +354,8 @@ impl AuthStore {
     }
 }
 
-/// Adds a record to the changes of the db file, in place of its earlier versions. Each grant writes the whole record, so
-/// a batch of grants would otherwise take quadratic memory.
+/// Adds a record to the changes of the db file, in place of its earlier versions. Each grant writes the whole record,
+/// so a batch of grants would otherwise take quadratic memory.
 fn put_latest(ops: &mut Vec<BackendOp>, record: schema::Value) {
     ops.retain(|op| !matches!(op, BackendOp::Put(old) if old.bucket == record.bucket && old.key == record.key));
     ops.push(BackendOp::Put(record));

@@ -143,7 +143,7 @@ impl RequestMemory {
         backlogs.is_some_and(|(own, listener)| own.is_full(listener) || own.is_high(listener) && own.is_stalled())
     }
 
-    /// Closes the connection if its client has not read any response for about a second.
+    /// Closes the connection if its client has not read any response since the scan before the last one.
     pub fn abort_if_stalled(&self) {
         if let Some(exchange) = self.exchange.as_ref().filter(|exchange| exchange.connection.backlogs().0.is_stalled())
         {

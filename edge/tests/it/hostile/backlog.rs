@@ -50,7 +50,7 @@ impl ShortResponses {
         ShortResponses { address, alive }
     }
 
-    /// Makes calls on a connection with these settings that opens no window, and waits for the heads of their responses.
+    /// Connects with these settings, makes calls, and waits for the heads of their responses. Opens no further window.
     async fn flood(&self, settings: &[u8], path: &str, calls: u32) -> TcpStream {
         let mut greedy = connect_raw(self.address, settings).await;
         greedy.write_all(&(0..calls).flat_map(|n| call(2 * n + 1, path)).collect::<Vec<u8>>()).await.unwrap();
