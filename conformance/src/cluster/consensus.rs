@@ -83,20 +83,11 @@ impl Cluster {
             Ok(revisions.iter().all(|revision| *revision == revisions[0]))
         })
         .await?;
-        let began = Instant::now();
-        loop {
-            let mut hashes = Vec::new();
-            for node in self.running() {
-                let response = node.hash_kv(revision.get()).await?;
-                hashes.push((&node.name, node.kind, response.hash, response.compact_revision));
-            }
-            if hashes.iter().all(|(_, _, hash, _)| *hash == hashes[0].2) {
-                return Ok(revision.get());
-            }
-            // A compaction changes the hash but not the revision, so a member may not have applied the last one yet.
-            let is_behind = hashes.iter().any(|(.., compacted)| *compacted != hashes[0].3);
-            ensure!(is_behind && began.elapsed() < LIMIT, "the members differ: {hashes:?}");
-            tokio::time::sleep(Duration::from_millis(20)).await;
+        let mut hashes = Vec::new();
+        for node in self.running() {
+            hashes.push((&node.name, node.kind, node.hash_kv(revision.get()).await?.hash));
         }
+        ensure!(hashes.iter().all(|(_, _, hash)| *hash == hashes[0].2), "the members differ: {hashes:?}");
+        Ok(revision.get())
     }
 }

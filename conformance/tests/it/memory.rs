@@ -289,6 +289,9 @@ async fn a_full_follower_that_catches_up_waits_for_its_compactions() -> anyhow::
         for tenth in 0..4 {
             delete_and_compact(&mut kv, tenth).await?;
         }
+        // At the revision of a compaction, only some members may have kept the hash from before it. So the hashes are
+        // compared at a later revision.
+        kv.delete_range(DeleteRangeRequest { key: long_key(LONG_KEYS / 2 - 1).into(), ..Default::default() }).await?;
         cluster.restart_as(follower, TargetKind::Server).await?;
         cluster.agree().await?;
         let log = cluster.members[follower].log();
