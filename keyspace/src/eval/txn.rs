@@ -89,9 +89,7 @@ fn ops(request: &TxnRequest) -> impl Iterator<Item = &RequestOp> {
 
 /// Evaluates a Txn that may write. After an error, nothing was written.
 pub fn txn(txn: &mut WriteTxn<'_>, leases: &impl Leases, request: &TxnRequest) -> Result<TxnResult, Error> {
-    let plan = TxnPlan::checked(&txn.snapshot(), leases, request)?;
-    let result = plan.execute(&mut TxnAccess::Write(txn))?;
-    Ok(TxnResult { revision: txn.revision(), ..result })
+    TxnPlan::checked(&txn.snapshot(), leases, request)?.write(txn)
 }
 
 /// Has the same effect and errors as [`txn`], for a Txn whose response nobody needs. Its ranges have no result.
@@ -102,8 +100,7 @@ pub fn txn_without_ranges(
 ) -> Result<TxnResult, Error> {
     let mut plan = TxnPlan::checked(&txn.snapshot(), leases, request)?;
     plan.skip_ranges();
-    let result = plan.execute(&mut TxnAccess::Write(txn))?;
-    Ok(TxnResult { revision: txn.revision(), ..result })
+    plan.write(txn)
 }
 
 /// Evaluates a read-only Txn, see [`is_read_only`].
@@ -178,6 +175,11 @@ impl<'t> TxnPlan<'t> {
                 TxnStep::Put(..) | TxnStep::DeleteRange(_) | TxnStep::Nothing => {}
             }
         }
+    }
+
+    fn write(&self, txn: &mut WriteTxn<'_>) -> Result<TxnResult, Error> {
+        let result = self.execute(&mut TxnAccess::Write(txn))?;
+        Ok(TxnResult { revision: txn.revision(), ..result })
     }
 
     /// Runs the steps. It cannot fail for a write txn that has passed [`TxnPlan::check`].

@@ -47,24 +47,41 @@ impl StallState {
 
 /// Measures stalls by counting its own intervals. So a pause of the whole process is no stall.
 struct StallDetector {
+    election_timeout: Duration,
     stall_min: Duration,
     last: RaftActivity,
     since_progress: Duration,
     since_heartbeat: Duration,
+    /// The number of pauses so far. It wraps around.
+    pauses: u8,
 }
 
 impl StallDetector {
     fn new(election_timeout: Duration, activity: RaftActivity) -> StallDetector {
         let stall_min = STALL_MIN.max(2 * election_timeout);
-        StallDetector { stall_min, last: activity, since_progress: Duration::ZERO, since_heartbeat: stall_min }
+        StallDetector {
+            election_timeout,
+            stall_min,
+            last: activity,
+            since_progress: Duration::ZERO,
+            since_heartbeat: stall_min,
+            pauses: 0,
+        }
     }
 
     /// Records the activity after one more interval.
     fn observe(&mut self, activity: RaftActivity) {
         let aged = |age: Duration, is_unchanged: bool| if is_unchanged { age + INTERVAL } else { Duration::ZERO };
+        let was_paused = self.pause().is_some();
         self.since_progress = aged(self.since_progress, activity.steps == self.last.steps);
         self.since_heartbeat = aged(self.since_heartbeat, activity.heartbeats == self.last.heartbeats);
         self.last = activity;
+        self.pauses = self.pauses.wrapping_add(u8::from(self.pause().is_some() && !was_paused));
+    }
+
+    /// The number of the current pause, once it has lasted for an election timeout.
+    fn pause(&self) -> Option<u8> {
+        (self.since_progress >= self.election_timeout).then_some(self.pauses)
     }
 
     fn stall(&self) -> Option<Duration> {
@@ -84,16 +101,15 @@ pub(crate) async fn watch_raft_thread(member: Member) {
     let work = async {
         member.0.raft.replayed().await;
         let mut detector = StallDetector::new(member.config().election_timeout, member.0.raft.activity());
-        let mut pauses = 0_u8;
         loop {
             sleep(INTERVAL).await;
-            let (before, was_paused) = (detector.stall(), detector.since_progress >= member.config().election_timeout);
+            let before = detector.stall();
             detector.observe(member.0.raft.activity());
-            let is_paused = detector.since_progress >= member.config().election_timeout;
-            pauses = pauses.wrapping_add(u8::from(is_paused && !was_paused));
             // Renewals wait for the thread too. It may hold the lease table, and must not block this task.
-            if is_paused && let Some(mut lessor) = member.0.lessor.try_lock_for(LESSOR_WAIT_MAX) {
-                lessor.postpone_expiries(pauses, Instant::now(), LEASE_GRACE);
+            if let Some(pause) = detector.pause()
+                && let Some(mut lessor) = member.0.lessor.try_lock_for(LESSOR_WAIT_MAX)
+            {
+                lessor.postpone_expiries(pause, Instant::now(), LEASE_GRACE);
             }
             let stalled_for = detector.stall().unwrap_or_default();
             member.0.stall.is_unhealthy.store(stalled_for >= STALL_UNHEALTHY, Ordering::Relaxed);
