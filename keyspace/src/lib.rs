@@ -26,7 +26,7 @@ pub mod watch;
 pub use batch::{Batch, Change};
 pub use compact::CompactStep;
 pub use hash::HashJob;
-pub use reader::{Reader, View};
+pub use reader::{RangeSize, Reader, View};
 pub use record::{Put, RecordError, RecordForm, Version};
 pub use restore::{Restore, RestorePiece};
 pub use revision::Revision;

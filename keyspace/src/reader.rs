@@ -35,6 +35,15 @@ pub struct Reader {
     pub(crate) shared: Arc<SharedKeyspace>,
 }
 
+/// The numbers that decide how long a read of a range takes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RangeSize {
+    /// The keys that the range has now.
+    pub keys: u64,
+    /// The most keys that a read at a past revision looks at in addition, because keys were created or deleted since.
+    pub changed: u64,
+}
+
 impl Reader {
     pub(crate) fn new(shared: Arc<SharedKeyspace>) -> Reader {
         Reader { shared }
@@ -73,6 +82,16 @@ impl Reader {
     /// Like [`Reader::evaluate`], for an evaluation that may load values. If that fails, the error says why.
     pub fn evaluate_loading<T>(&self, evaluation: impl Fn(&Snapshot<'_>) -> Result<T, Error>) -> Result<T, ReadError> {
         self.evaluate(|snapshot| Ok(snapshot.explain(evaluation(snapshot))))?
+    }
+
+    /// Measures a range before it is read at this revision. Zero and negative values mean the current revision.
+    pub fn range_size(&self, range: &KeyRange, revision: i64) -> RangeSize {
+        let published = self.shared.published.load();
+        let is_past = (1..published.revision).contains(&revision);
+        RangeSize {
+            keys: published.tree.count(range, published.revision) as u64,
+            changed: if is_past { published.tree.count_cost(range, revision) as u64 } else { 0 },
+        }
     }
 
     /// Returns true if some values may be only in the db file.

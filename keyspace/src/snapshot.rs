@@ -15,7 +15,7 @@ use crate::{
     cold::{ColdValues, ReadError, ValueError},
     record::{RecordForm, Version},
     shared::SharedKeyspace,
-    tree::{Direction, ScanRevision, Tree},
+    tree::{Direction, Tree},
 };
 
 /// Maximum number of changes that a count at a past revision undoes. The history is locked while they are collected.
@@ -118,13 +118,13 @@ impl<'s> Snapshot<'s> {
     /// during the calls, so `visit` should only clone the version and return.
     pub fn scan(&self, range: &KeyRange, at: i64, visit: &mut dyn FnMut(&Version) -> ControlFlow<()>) {
         self.record_read_at(at);
-        self.tree.scan(range, self.scan_revision(at), Direction::Ascending, visit);
+        self.tree.scan(range, at, Direction::Ascending, visit);
     }
 
     /// Does the same as [`Snapshot::scan`] in descending order.
     pub fn scan_back(&self, range: &KeyRange, at: i64, visit: &mut dyn FnMut(&Version) -> ControlFlow<()>) {
         self.record_read_at(at);
-        self.tree.scan(range, self.scan_revision(at), Direction::Descending, visit);
+        self.tree.scan(range, at, Direction::Descending, visit);
     }
 
     /// The number of keys that are in these ranges now. A key counts once for each range that has it.
@@ -134,34 +134,26 @@ impl<'s> Snapshot<'s> {
 
     /// The number of keys in a range at revision `at`. This takes O(log n) at the current revision.
     ///
-    /// At a past revision, it either undoes the later changes in the current count, or scans the range. It chooses the
-    /// way that touches less.
+    /// At a past revision, it either undoes the later changes in the current count, or reads the leaves in which
+    /// keys were created or deleted since. It chooses the way that touches less.
     pub fn count(&self, range: &KeyRange, at: i64) -> usize {
         self.record_read_at(at);
-        let now = self.tree.count(range, self.revision);
-        if at == self.revision {
-            return now;
-        }
-        if self.kind == SnapshotKind::PublishedState {
-            let (mut changes, limit) = (0, now.min(COUNT_BACK_MAX));
+        if at < self.revision && self.kind == SnapshotKind::PublishedState {
+            let (mut changes, limit) = (0, self.tree.count_cost(range, at).min(COUNT_BACK_MAX));
             let since = self.shared.batches(at + 1, |batch| {
                 changes += batch.changes.len();
                 changes <= limit && batch.first() <= self.revision
             });
             if changes <= limit {
-                return self.count_back(now, range, at, &since);
+                return self.count_back(range, at, &since);
             }
         }
-        let mut count = 0;
-        self.scan(range, at, &mut |_| {
-            count += 1;
-            ControlFlow::Continue(())
-        });
-        count
+        self.tree.count(range, at)
     }
 
     /// The count at revision `at`: the current count without the creations and deletions after `at`.
-    fn count_back(&self, now: usize, range: &KeyRange, at: i64, since: &[Arc<Batch>]) -> usize {
+    fn count_back(&self, range: &KeyRange, at: i64, since: &[Arc<Batch>]) -> usize {
+        let now = self.tree.count(range, self.revision);
         let changes = since.iter().flat_map(|batch| batch.since(at + 1));
         let visible = changes.take_while(|change| change.version.mod_revision() <= self.revision);
         visible.filter(|change| range.contains(change.version.key())).fold(now, |count, change| {
@@ -173,10 +165,6 @@ impl<'s> Snapshot<'s> {
                 _ => count,
             }
         })
-    }
-
-    fn scan_revision(&self, main: i64) -> ScanRevision {
-        ScanRevision { main, is_current: main == self.revision }
     }
 
     fn record_read_at(&self, at: i64) {

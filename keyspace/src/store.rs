@@ -18,7 +18,7 @@ use crate::{
     revision::Revision,
     shared::{PublishedState, SharedKeyspace},
     snapshot::{Snapshot, SnapshotKind},
-    tree::{Direction, ScanRevision, Tree},
+    tree::{Direction, Tree},
 };
 
 /// The multi-version keyspace and its writing side.
@@ -223,8 +223,7 @@ impl WriteTxn<'_> {
     /// Deletes all live keys of a range in ascending order. Returns the deleted versions.
     pub fn delete_range(&mut self, range: &KeyRange) -> Vec<Version> {
         let mut deleted = Vec::new();
-        let at = ScanRevision { main: self.revision(), is_current: true };
-        self.keyspace.tree.scan(range, at, Direction::Ascending, &mut |version| {
+        self.keyspace.tree.scan(range, self.revision(), Direction::Ascending, &mut |version| {
             deleted.push(version.clone());
             std::ops::ControlFlow::Continue(())
         });

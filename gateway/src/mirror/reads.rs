@@ -123,8 +123,7 @@ pub(super) async fn range(
         Err(NotServable::Pass(why)) => return Ok(ReadOutcome::Pass(call, why)),
         Err(NotServable::Unavailable(status)) => return Err(CallFailure::Refused(status)),
     }
-    let count = |counting: &RangeRequest| serving.reader.range(counting).ok().map(|counted| counted.count);
-    let result = if let Some(keys) = range::blocking_keys(&request, count) {
+    let result = if let Some(keys) = range::blocking_keys(&request, serving.reader.keyspace()) {
         let (reader, request) = (serving.reader.clone(), request.clone());
         let evaluated = range::evaluate_blocking(keys, move || form.evaluate(&reader, &request)).boxed().await;
         evaluated.map_err(|error| CallFailure::Broken(error.into()))?

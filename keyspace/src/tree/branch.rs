@@ -8,6 +8,7 @@ use super::{
     NODE_LEN,
     heads::KeyHeads,
     leaf::{Entries, Leaf, Split},
+    live_keys::LiveKeys,
 };
 
 /// An inner node.
@@ -16,8 +17,8 @@ pub(super) struct Branch {
     /// Behind a pointer, because most copies only change the counts.
     separators: Arc<Separators>,
     pub(super) children: Children,
-    /// The number of live keys below each child.
-    pub(super) live: Vec<usize>,
+    /// The live keys below each child.
+    pub(super) live: Vec<LiveKeys>,
 }
 
 /// The children of an inner node.
@@ -45,23 +46,27 @@ impl Branch {
     /// Creates a node with one empty leaf.
     pub(super) fn empty() -> Branch {
         let children = Children::Leaves(Arc::new(vec![Arc::new(Leaf::default())]));
-        Branch { separators: Separators::of(Vec::new()), children, live: vec![0] }
+        Branch { separators: Separators::of(Vec::new()), children, live: vec![LiveKeys::default()] }
     }
 
     /// Creates a node above the two halves of a split node.
     pub(super) fn over(left: Arc<Branch>, separator: StdArc<[u8]>, right: Arc<Branch>) -> Branch {
-        let live = vec![left.live.iter().sum(), right.live.iter().sum()];
+        let live = vec![left.all_live(), right.all_live()];
         Branch { separators: Separators::of(vec![separator]), children: Children::Branches(vec![left, right]), live }
     }
 
     /// Creates a node from its parts. There must be one separator less than children.
-    pub(super) fn of(separators: Vec<StdArc<[u8]>>, children: Children, live: Vec<usize>) -> Branch {
+    pub(super) fn of(separators: Vec<StdArc<[u8]>>, children: Children, live: Vec<LiveKeys>) -> Branch {
         assert_eq!(separators.len() + 1, live.len(), "separators stand between children");
         Branch { separators: Separators::of(separators), children, live }
     }
 
     pub(super) fn len(&self) -> usize {
         self.live.len()
+    }
+
+    pub(super) fn all_live(&self) -> LiveKeys {
+        self.live.iter().copied().sum()
     }
 
     /// The index of the child that contains the key, or would contain it.
@@ -94,7 +99,7 @@ impl Branch {
         right: Arc<Branch>,
     ) -> Option<(StdArc<[u8]>, Arc<Branch>)> {
         let Children::Branches(branches) = &mut self.children else { unreachable!("branches hang below branches") };
-        let live = [branches[index].live.iter().sum(), right.live.iter().sum()];
+        let live = [branches[index].all_live(), right.all_live()];
         branches.insert(index + 1, right);
         self.inserted(index, separator, live)
     }
@@ -103,7 +108,7 @@ impl Branch {
         &mut self,
         index: usize,
         separator: StdArc<[u8]>,
-        live: [usize; 2],
+        live: [LiveKeys; 2],
     ) -> Option<(StdArc<[u8]>, Arc<Branch>)> {
         self.live.splice(index..=index, live);
         let mut keys = self.separators.keys.clone();
@@ -148,7 +153,7 @@ impl Branch {
         let separator = self.separators.keys[left].clone();
         self.children.merge(left, separator);
         let live = self.live.remove(left + 1);
-        self.live[left] += live;
+        self.live[left] = self.live[left] + live;
         self.remove_separator(left);
     }
 

@@ -10,6 +10,7 @@ use super::{
     branch::{Branch, Children},
     chain::Chain,
     leaf::{Entries, Leaf, separator},
+    live_keys::LiveKeys,
 };
 
 /// Number of entries in each built node. The free room avoids splitting all nodes at the first new keys.
@@ -20,7 +21,7 @@ struct BuiltNode<N> {
     /// The separator between the previous node and this one.
     separator: StdArc<[u8]>,
     node: Arc<N>,
-    live: usize,
+    live: LiveKeys,
 }
 
 impl Tree {
@@ -61,7 +62,7 @@ fn parents<N>(nodes: Vec<BuiltNode<N>>, children: impl Fn(Vec<Arc<N>>) -> Childr
         }
         // The first separator belongs before the parent, not into it.
         let separator = separators.remove(0);
-        let total = live.iter().sum();
+        let total = live.iter().copied().sum();
         parents.push(BuiltNode {
             separator,
             live: total,

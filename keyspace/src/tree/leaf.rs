@@ -7,6 +7,7 @@ use super::{
     NODE_LEN,
     chain::{Chain, RemovedVersion},
     heads::KeyHeads,
+    live_keys::LiveKeys,
     skipped::SkippedKeys,
 };
 use crate::{record::Version, revision::Revision};
@@ -201,9 +202,8 @@ impl Entries {
         &self.chains
     }
 
-    /// The number of live keys, judged by their newest versions.
-    pub(super) fn live(&self) -> usize {
-        self.chains.iter().filter(|chain| !chain.newest().is_tombstone()).count()
+    pub(super) fn live(&self) -> LiveKeys {
+        self.chains.iter().map(|chain| LiveKeys::of(chain.newest())).sum()
     }
 
     pub(super) fn search(&self, key: &[u8]) -> Result<usize, usize> {

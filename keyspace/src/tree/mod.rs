@@ -21,6 +21,7 @@ mod build;
 mod chain;
 mod heads;
 mod leaf;
+mod live_keys;
 mod skipped;
 #[cfg(test)]
 mod tests;
@@ -35,6 +36,7 @@ use self::{
     branch::{Branch, Children},
     chain::RemovedVersion,
     leaf::UpdateOutcome,
+    live_keys::LiveKeys,
 };
 pub(crate) use self::{
     chain::Chain,
@@ -66,14 +68,6 @@ pub(crate) enum Direction {
     Descending,
 }
 
-/// The revision at which a scan reads.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct ScanRevision {
-    pub(crate) main: i64,
-    /// True if it is the revision of the tree. The counts of live keys then let the scan skip deleted keys.
-    pub(crate) is_current: bool,
-}
-
 /// Selects keys with `lower <= key < upper`. `None` means no bound.
 #[derive(Clone, Copy, Debug)]
 struct Bounds<'k> {
@@ -97,6 +91,14 @@ impl<'k> Bounds<'k> {
     fn is_everything(self) -> bool {
         self.lower.is_none() && self.upper.is_none()
     }
+}
+
+/// A part of a range whose keys are counted at some revision.
+enum RangePart<'t> {
+    /// A node whose number of live keys is known.
+    Counted(usize),
+    /// A leaf that must be read within these bounds.
+    Leaf(&'t Leaf, Bounds<'t>),
 }
 
 impl Tree {
@@ -126,13 +128,13 @@ impl Tree {
     pub(crate) fn scan(
         &self,
         range: &KeyRange,
-        at: ScanRevision,
+        at: i64,
         direction: Direction,
         visit: &mut dyn FnMut(&Version) -> ControlFlow<()>,
     ) {
         // The caller does not need to know if the visitor stopped early.
         let _ = match range {
-            KeyRange::Key(key) => match self.get(key, at.main) {
+            KeyRange::Key(key) => match self.get(key, at) {
                 Some(version) => visit(&version),
                 None => ControlFlow::Continue(()),
             },
@@ -141,12 +143,34 @@ impl Tree {
         };
     }
 
-    /// The number of live keys in a range. `at` must be the revision of this tree.
+    /// The number of keys in a range that a reader at `at` sees. It reads the leaves at the ends of the range, and those
+    /// in which a key was created or deleted after `at`.
     pub(crate) fn count(&self, range: &KeyRange, at: i64) -> usize {
-        match range {
-            KeyRange::Key(key) => usize::from(self.get(key, at).is_some()),
-            _ if range.is_empty() => 0,
-            _ => count(&self.root, bounds(range), at),
+        if let KeyRange::Key(key) = range {
+            return usize::from(self.get(key, at).is_some());
+        }
+        let mut count = 0;
+        self.for_each_part(range, at, &mut |part| match part {
+            RangePart::Counted(keys) => count += keys,
+            RangePart::Leaf(leaf, bounds) => {
+                let entries = leaf.read();
+                let chains = entries.between(bounds.lower, bounds.upper);
+                count += chains.iter().filter(|chain| chain.live_at(at).is_some()).count();
+            }
+        });
+        count
+    }
+
+    /// The most keys that [`Tree::count`] would read.
+    pub(crate) fn count_cost(&self, range: &KeyRange, at: i64) -> usize {
+        let mut leaves = 0;
+        self.for_each_part(range, at, &mut |part| leaves += usize::from(matches!(part, RangePart::Leaf(..))));
+        leaves * NODE_LEN
+    }
+
+    fn for_each_part(&self, range: &KeyRange, at: i64, visit: &mut impl FnMut(RangePart<'_>)) {
+        if !matches!(range, KeyRange::Key(_)) && !range.is_empty() {
+            for_each_part(&self.root, bounds(range), at, visit);
         }
     }
 
@@ -205,10 +229,8 @@ impl Tree {
         match updated {
             UpdateOutcome::Done { version, before } => {
                 let was_live = before.as_ref().is_some_and(|before| !before.is_tombstone());
-                match (was_live, !version.is_tombstone()) {
-                    (false, true) => change_live(&mut self.root, &path, |live| *live += 1),
-                    (true, false) => change_live(&mut self.root, &path, |live| *live -= 1),
-                    _ => {}
+                if was_live == version.is_tombstone() {
+                    change_live(&mut self.root, &path, &version);
                 }
                 (version, before)
             }
@@ -292,7 +314,7 @@ fn bounds(range: &KeyRange) -> Bounds<'_> {
 fn scan(
     node: &Branch,
     bounds: Bounds<'_>,
-    at: ScanRevision,
+    at: i64,
     direction: Direction,
     visit: &mut dyn FnMut(&Version) -> ControlFlow<()>,
 ) -> ControlFlow<()> {
@@ -304,7 +326,7 @@ fn scan(
         };
         let bounds = bounds.below(index, first, last);
         match &node.children {
-            _ if at.is_current && node.live[index] == 0 => {}
+            _ if node.live[index].at(at) == Some(0) => {}
             Children::Branches(branches) => scan(&branches[index], bounds, at, direction, visit)?,
             Children::Leaves(leaves) => {
                 let entries = leaves[index].read();
@@ -313,14 +335,14 @@ fn scan(
                     Direction::Ascending => {
                         for chains in chains.chunks(SCAN_LEN) {
                             let seen: SmallVec<[&Version; SCAN_LEN]> =
-                                chains.iter().filter_map(|chain| chain.live_at(at.main)).collect();
+                                chains.iter().filter_map(|chain| chain.live_at(at)).collect();
                             seen.into_iter().try_for_each(&mut *visit)?;
                         }
                     }
                     Direction::Descending => {
                         for chains in chains.rchunks(SCAN_LEN) {
                             let seen: SmallVec<[&Version; SCAN_LEN]> =
-                                chains.iter().rev().filter_map(|chain| chain.live_at(at.main)).collect();
+                                chains.iter().rev().filter_map(|chain| chain.live_at(at)).collect();
                             seen.into_iter().try_for_each(&mut *visit)?;
                         }
                     }
@@ -331,22 +353,16 @@ fn scan(
     ControlFlow::Continue(())
 }
 
-fn count(node: &Branch, bounds: Bounds<'_>, at: i64) -> usize {
+fn for_each_part(node: &Branch, bounds: Bounds<'_>, at: i64, visit: &mut impl FnMut(RangePart<'_>)) {
     let (first, last) = bounds.children(node);
-    (first..=last)
-        .map(|index| {
-            let bounds = bounds.below(index, first, last);
-            match &node.children {
-                _ if bounds.is_everything() => node.live[index],
-                Children::Branches(branches) => count(&branches[index], bounds, at),
-                Children::Leaves(leaves) => {
-                    let entries = leaves[index].read();
-                    let chains = entries.between(bounds.lower, bounds.upper);
-                    chains.iter().filter(|chain| chain.live_at(at).is_some()).count()
-                }
-            }
-        })
-        .sum()
+    for index in first..=last {
+        let bounds = bounds.below(index, first, last);
+        match (node.live[index].at(at).filter(|_| bounds.is_everything()), &node.children) {
+            (Some(keys), _) => visit(RangePart::Counted(keys)),
+            (None, Children::Branches(branches)) => for_each_part(&branches[index], bounds, at, visit),
+            (None, Children::Leaves(leaves)) => visit(RangePart::Leaf(&leaves[index], bounds)),
+        }
+    }
 }
 
 /// Calls `visit` for each chain within the bounds, ascending, until it breaks.
@@ -380,11 +396,11 @@ fn for_each(node: &Branch, visit: &mut dyn FnMut(&Chain)) {
     }
 }
 
-fn change_live(node: &mut Arc<Branch>, path: &[usize], change: fn(&mut usize)) {
+fn change_live(node: &mut Arc<Branch>, path: &[usize], version: &Version) {
     let node = Arc::make_mut(node);
-    change(&mut node.live[path[0]]);
+    node.live[path[0]].record(version);
     if let Children::Branches(branches) = &mut node.children {
-        change_live(&mut branches[path[0]], &path[1..], change);
+        change_live(&mut branches[path[0]], &path[1..], version);
     }
 }
 
@@ -398,10 +414,10 @@ fn split(node: &mut Arc<Branch>, path: &[usize], version: Version) -> Option<(St
             node.replace_leaf(index, halves)
         }
         Children::Branches(branches) => {
-            let is_live = usize::from(!version.is_tombstone());
+            let added = LiveKeys::of(&version);
             match split(&mut branches[index], &path[1..], version) {
                 None => {
-                    node.live[index] += is_live;
+                    node.live[index] = node.live[index] + added;
                     None
                 }
                 Some((separator, right)) => node.insert_branch(index, separator, right),

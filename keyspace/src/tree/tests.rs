@@ -53,15 +53,11 @@ impl Writer {
 }
 
 fn keys(tree: &Tree, range: &KeyRange, at: i64, direction: Direction) -> Vec<Vec<u8>> {
-    let [keys, without_skipping] = [true, false].map(|is_current| {
-        let mut keys = Vec::new();
-        tree.scan(range, ScanRevision { main: at, is_current }, direction, &mut |version| {
-            keys.push(version.key().to_vec());
-            ControlFlow::Continue(())
-        });
-        keys
+    let mut keys = Vec::new();
+    tree.scan(range, at, direction, &mut |version| {
+        keys.push(version.key().to_vec());
+        ControlFlow::Continue(())
     });
-    assert_eq!(keys, without_skipping);
     keys
 }
 
@@ -120,12 +116,29 @@ fn the_tree_and_its_views_agree_with_a_sorted_map() {
             if random.random_bool(0.005) {
                 for (tree, at, model) in views.drain(..) {
                     check(&tree, at, &model, &mut random, &format!("seed {seed}, step {step}, view at {at}"));
+                    check(&writer.tree, at, &model, &mut random, &format!("seed {seed}, step {step}, past at {at}"));
                 }
                 writer.compact();
                 check(&writer.tree, writer.revision, &model, &mut random, &format!("seed {seed}, step {step}"));
             }
         }
     }
+}
+
+#[test]
+fn a_count_at_a_past_revision_reads_only_leaves_with_created_or_deleted_keys() {
+    let mut writer = Writer::new();
+    let pods: Vec<Vec<u8>> = (0..20_000).map(|number| format!("pod{number:05}").into_bytes()).collect();
+    pods.iter().for_each(|key| writer.put(key));
+    let (at, range) = (writer.revision, KeyRange::Range(Bytes::from_static(b"pod"), Bytes::from_static(b"poe")));
+    pods.iter().for_each(|key| writer.put(key));
+    (0..5000).for_each(|number| writer.put(format!("queue{number:05}").as_bytes()));
+    writer.delete(b"pod07000");
+    writer.put(b"pod13000-new");
+    writer.put(b"pod13001-new");
+    assert_eq!((writer.tree.count(&range, at), writer.tree.count(&range, writer.revision)), (20_000, 20_001));
+    // The leaves at both ends, the one of the deleted key, and the halves of a split one.
+    assert_eq!(writer.tree.count_cost(&range, at), 5 * NODE_LEN);
 }
 
 #[test]

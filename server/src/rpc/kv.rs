@@ -43,7 +43,7 @@ pub(super) async fn range(member: &Member, request: Request) -> Result<Response,
     member.auth().authorize(&caller, |rights| rights.range(&range))?;
     let range = Arc::new(range);
     let span = trace::part("range");
-    let result = if let Some(keys) = blocking_keys(member, &range) {
+    let result = if let Some(keys) = range::blocking_keys(&range, member.reader()) {
         let (member, range) = (member.clone(), range.clone());
         range::evaluate_blocking(keys, move || measure(&member, &range)).await.map_err(task_failed)??
     } else {
@@ -75,18 +75,10 @@ fn memory_check(member: &Member, parts: &Parts) -> impl FnOnce(usize) -> Result<
     move |bytes| member.map_or(Ok(()), |member| member.memory().check_load(bytes))
 }
 
-fn blocking_keys(member: &Member, range: &RangeRequest) -> Option<u64> {
-    range::blocking_keys(range, |counting| Some(evaluate(member, counting).ok()?.count))
-}
-
-fn evaluate(member: &Member, range: &RangeRequest) -> Result<RangeResult, Error> {
-    member.reader().evaluate(|snapshot| eval::range(snapshot, range))
-}
-
-/// Does the same as [`evaluate`], and updates the metrics.
+/// Evaluates a range, and updates the metrics.
 fn measure(member: &Member, range: &RangeRequest) -> Result<RangeResult, Error> {
     let start = Instant::now();
-    let result = evaluate(member, range);
+    let result = member.reader().evaluate(|snapshot| eval::range(snapshot, range));
     member.metrics().range_seconds.observe(result.is_ok(), start.elapsed());
     OperationCounts::range().count(&member.metrics().apply);
     result
@@ -309,7 +301,7 @@ async fn read_values_first(member: &Member, caller: &Caller, txn: &TxnRequest) -
 }
 
 /// Runs the evaluation of a txn on another thread, because its parts together may take long even if each is quick.
-/// `keys` is the sum of [`blocking_keys`] over its ranges.
+/// `keys` is the sum of [`range::blocking_keys`] over its ranges.
 async fn off_thread<T: Send + 'static>(
     member: &Member,
     txn: &TxnRequest,
@@ -340,7 +332,8 @@ async fn read(member: &Member, parts: &Parts, txn: TxnRequest, deadline: Deadlin
         OperationCounts::txn(&shared_txn, &result).count(&shared_member.metrics().apply);
         Ok(result)
     };
-    let keys = eval::ranges(&txn).filter_map(|range| blocking_keys(member, range)).reduce(u64::saturating_add);
+    let keys =
+        eval::ranges(&txn).filter_map(|list| range::blocking_keys(list, member.reader())).reduce(u64::saturating_add);
     let result = off_thread(member, &txn, keys, evaluate).await?.map_err(range::read_error_status)?;
     member.auth().confirm(&caller)?;
     let size = result.encoded_len(&member.header_at(result.revision()));

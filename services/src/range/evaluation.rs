@@ -2,33 +2,43 @@
 
 use std::sync::LazyLock;
 
-use forebay_keyspace::check;
-use forebay_proto::etcdserverpb::{
-    RangeRequest,
-    range_request::{SortOrder, SortTarget},
+use forebay_keyspace::{RangeSize, Reader, check};
+use forebay_proto::{
+    KeyRange,
+    etcdserverpb::{
+        RangeRequest,
+        range_request::{SortOrder, SortTarget},
+    },
 };
 use tokio::{sync::Semaphore, task::JoinError};
 
 /// A range of at most this many keys is read on the thread of its request. A larger one would delay other requests on
 /// that thread, so it is read on a thread for blocking work.
-const INLINE_KEYS: i64 = 10_000;
+const INLINE_KEYS: u64 = 10_000;
 /// The number of keys that all evaluations together collect at a time. Their results count against the memory limit
 /// only afterwards. One list takes half of this at most, so that it does not hold up all others.
 const KEYS_AT_ONCE: u32 = 1_000_000;
 
 /// Returns `None` if a range can be evaluated on the thread of its request, and otherwise about how many keys its
-/// evaluation collects. `count` evaluates a request that only counts; it returns `None` if that fails.
-pub fn blocking_keys(request: &RangeRequest, count: impl FnOnce(&RangeRequest) -> Option<i64>) -> Option<u64> {
+/// evaluation collects.
+pub fn blocking_keys(request: &RangeRequest, reader: &Reader) -> Option<u64> {
+    let range = || KeyRange::new(request.key.clone(), request.range_end.clone());
+    blocking_keys_by_size(request, || reader.range_size(&range(), request.revision))
+}
+
+fn blocking_keys_by_size(request: &RangeRequest, size: impl FnOnce() -> RangeSize) -> Option<u64> {
     // Other orders apply to all keys of the range, before the limit.
     let is_by_key = request.sort_target() == SortTarget::Key || request.sort_order() == SortOrder::None;
-    let limit = Some(request.limit).filter(|&limit| limit > 0 && is_by_key && !check::has_revision_filters(request));
-    if request.range_end.is_empty() || request.revision == 0 && limit.is_some_and(|limit| limit <= INLINE_KEYS) {
+    let limit = match request.limit {
+        _ if request.count_only => 0,
+        limit @ 1.. if is_by_key && !check::has_revision_filters(request) => limit.unsigned_abs(),
+        _ => u64::MAX,
+    };
+    if request.range_end.is_empty() || request.revision == 0 && limit <= INLINE_KEYS {
         return None;
     }
-    let counting = RangeRequest { count_only: true, revision: 0, limit: 0, ..request.clone() };
-    let keys = count(&counting).unwrap_or(i64::MAX);
-    let collected = if request.count_only { 0 } else { keys.min(limit.unwrap_or(keys)) };
-    (keys > INLINE_KEYS).then_some(collected.unsigned_abs())
+    let RangeSize { keys, changed } = size();
+    (keys.min(limit).max(changed) > INLINE_KEYS).then(|| (keys + changed).min(limit))
 }
 
 /// Evaluates a range that collects about `keys` keys, on a thread for blocking work.
@@ -100,16 +110,20 @@ mod tests {
 
     #[test]
     fn a_range_is_quick_if_few_keys_are_looked_at() {
-        let of = |request: RangeRequest, keys| blocking_keys(&request, |_| keys);
+        const MANY: u64 = 1 << 20;
+        let of = |request: RangeRequest, keys, changed| blocking_keys_by_size(&request, || RangeSize { keys, changed });
         let one_key = RangeRequest { key: "a".into(), ..Default::default() };
-        assert_eq!(blocking_keys(&one_key, |_| unreachable!("one key")), None);
-        let (page, many) = (RangeRequest { limit: 500, ..everything() }, Some(1 << 20));
-        assert_eq!(of(page.clone(), many), None);
-        assert_eq!(of(RangeRequest { revision: 7, ..page.clone() }, many), Some(500));
-        assert_eq!(of(RangeRequest { min_mod_revision: 7, ..page }, many), Some(1 << 20));
-        assert_eq!(of(RangeRequest { count_only: true, ..everything() }, many), Some(0));
-        assert_eq!(of(everything(), Some(INLINE_KEYS)), None);
-        assert_eq!(of(everything(), Some(INLINE_KEYS + 1)), Some(10_001));
-        assert!(of(everything(), None).is_some());
+        assert_eq!(blocking_keys_by_size(&one_key, || unreachable!("one key")), None);
+        let page = RangeRequest { limit: 500, ..everything() };
+        assert_eq!(of(page.clone(), MANY, 0), None);
+        assert_eq!(of(RangeRequest { revision: 7, ..page.clone() }, MANY, 1000), None);
+        assert_eq!(of(RangeRequest { revision: 7, ..page.clone() }, MANY, MANY), Some(500));
+        assert_eq!(of(RangeRequest { min_mod_revision: 7, ..page }, MANY, 0), Some(MANY));
+        let count = RangeRequest { count_only: true, ..everything() };
+        assert_eq!(of(count.clone(), MANY, 0), None);
+        assert_eq!(of(RangeRequest { revision: 7, ..count }, MANY, MANY), Some(0));
+        assert_eq!(of(everything(), INLINE_KEYS, 0), None);
+        assert_eq!(of(everything(), INLINE_KEYS + 1, 0), Some(10_001));
+        assert_eq!(of(RangeRequest { revision: 7, ..everything() }, 0, MANY), Some(MANY), "deleted since");
     }
 }
