@@ -40,6 +40,8 @@ use crate::{
 #[derive(Debug)]
 pub struct ReplicatedState {
     keyspace: Arc<Mutex<Keyspace>>,
+    /// It is never locked while keys are read or written. That can take seconds, and tasks that wait for the lock would
+    /// block all other calls meanwhile.
     lessor: Arc<Mutex<Lessor>>,
     auth: Arc<Auth>,
     cluster: Arc<ClusterView>,
@@ -260,10 +262,9 @@ impl ReplicatedState {
 
     fn put(&mut self, request: &PutRequest) -> ApplyResult {
         let mut keyspace = self.keyspace.lock();
-        let mut lessor = self.lessor.lock();
         let mut txn = keyspace.write();
-        let result = eval::put(&mut txn, &|id| lessor.exists(id), request)?;
-        txn.changes().iter().for_each(|change| lessor.observe(change));
+        let result = eval::put(&mut txn, &|id| self.lessor.lock().exists(id), request)?;
+        Lessor::observe_all(&self.lessor, txn.changes());
         self.quotas.observe(txn.changes());
         OperationCounts::put(request).count(&self.metrics);
         Ok(Outcome::Put(result))
@@ -271,10 +272,9 @@ impl ReplicatedState {
 
     fn delete_range(&mut self, request: &DeleteRangeRequest) -> ApplyResult {
         let mut keyspace = self.keyspace.lock();
-        let mut lessor = self.lessor.lock();
         let mut txn = keyspace.write();
         let result = eval::delete_range(&mut txn, request);
-        txn.changes().iter().for_each(|change| lessor.observe(change));
+        Lessor::observe_all(&self.lessor, txn.changes());
         self.quotas.observe(txn.changes());
         OperationCounts::deletion(request.prev_kv).count(&self.metrics);
         Ok(Outcome::DeleteRange(result))
@@ -286,10 +286,8 @@ impl ReplicatedState {
         let evaluate = if has_lists && !is_awaited() { eval::txn_without_ranges } else { eval::txn };
         let mut keyspace = self.keyspace.lock();
         let mut txn = keyspace.write();
-        // Ranges can take seconds, and tasks that wait for the lease table would block all other calls meanwhile.
         let result = evaluate(&mut txn, &|id| self.lessor.lock().exists(id), request)?;
-        let mut lessor = self.lessor.lock();
-        txn.changes().iter().for_each(|change| lessor.observe(change));
+        Lessor::observe_all(&self.lessor, txn.changes());
         self.quotas.observe(txn.changes());
         drop(txn);
         OperationCounts::txn(request, &result).count(&self.metrics);

@@ -5,7 +5,7 @@
 //! A member with a correct search could refuse an entry that the other members apply, or the reverse. So this code
 //! builds the same tree and searches it in the same way.
 
-use std::{cmp::Ordering, sync::Arc};
+use std::{cell::Cell, cmp::Ordering, sync::Arc};
 
 use bytes::Bytes;
 use forebay_proto::{KeyRange, authpb::Permission, authpb::permission::Type};
@@ -131,23 +131,45 @@ impl PermissionTree {
     /// Returns true if the permissions allow a request for these keys.
     pub fn cover(&self, range: &KeyRange) -> bool {
         match range {
-            KeyRange::Key(key) => self.intersects(&Interval::point(key)),
+            KeyRange::Key(key) => self.covered_until(key).is_some(),
             KeyRange::Range(begin, end) => self.contains(&Interval { begin: begin.clone(), end: end.clone() }),
             KeyRange::From(begin) => self.contains(&Interval { begin: begin.clone(), end: Bytes::new() }),
         }
     }
 
-    fn intersects(&self, interval: &Interval) -> bool {
-        let mut at = self.root;
+    /// Returns true if the permissions cover each key of a set. `first_from` returns its first key that is not below a
+    /// given one. The time depends on the number of permissions, not on the number of keys.
+    pub fn cover_each<'k>(&self, first_from: impl Fn(&[u8]) -> Option<&'k [u8]>) -> bool {
+        let mut from: &[u8] = b"";
+        while let Some(key) = first_from(from) {
+            match self.covered_until(key) {
+                None => return false,
+                Some([]) => break,
+                Some(bound) => from = bound,
+            }
+        }
+        true
+    }
+
+    /// Searches for a key. If it is covered, returns a bound up to which the search for any later key takes the same
+    /// path, and so has the same result.
+    fn covered_until<'t>(&'t self, key: &[u8]) -> Option<&'t [u8]> {
+        let (mut at, until) = (self.root, Cell::new(&b""[..]));
+        let is_below = |bound: &'t [u8]| {
+            let is_below = compare(key, bound).is_lt();
+            if is_below && compare(bound, until.get()).is_lt() {
+                until.set(bound);
+            }
+            is_below
+        };
         while at != NIL {
             let node = &self.nodes[at];
-            if interval.compare(&node.interval.begin, &node.interval.end).is_eq() {
-                return true;
+            if !is_below(&node.interval.begin) && is_below(&node.interval.end) {
+                return Some(until.get());
             }
-            let goes_left = node.left != NIL && compare(&self.nodes[node.left].max, &interval.begin).is_gt();
-            at = if goes_left { node.left } else { node.right };
+            at = if node.left != NIL && is_below(&self.nodes[node.left].max) { node.left } else { node.right };
         }
-        false
+        None
     }
 
     /// Returns true if the intervals that overlap this one cover it without a gap.
@@ -301,6 +323,8 @@ impl PermissionTree {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
+
     use super::*;
     use crate::auth::test_numbers::{Hash, Numbers};
 
@@ -327,6 +351,33 @@ mod tests {
     fn trees_answer_as_those_of_each_release_do() {
         assert_eq!(answers(TreeOrder::Begin), 0x9794_3bb2, "etcd 3.6.14");
         assert_eq!(answers(TreeOrder::BeginAndEnd), 0xe3ee_7d6a, "etcd 3.7.1");
+    }
+
+    #[test]
+    fn a_set_of_keys_is_covered_exactly_if_each_key_is() {
+        let (mut numbers, mut covered) = (Numbers::new(), 0);
+        for order in [TreeOrder::Begin, TreeOrder::BeginAndEnd].repeat(1000) {
+            let permissions: Vec<Permission> = (0..1 + numbers.below(40))
+                .map(|_| Permission { perm_type: Type::Read as i32, key: numbers.word(), range_end: numbers.end() })
+                .collect();
+            let tree = &GrantedKeys::by(permissions.iter(), order).read;
+            let keys: BTreeSet<Bytes> = (0..numbers.below(30)).map(|_| numbers.word()).collect();
+            let expected = keys.iter().all(|key| tree.cover(&KeyRange::Key(key.clone())));
+            assert_eq!(tree.cover_each(|from| keys.iter().map(|key| &key[..]).find(|key| *key >= from)), expected);
+            covered += usize::from(expected);
+        }
+        assert!((200..1800).contains(&covered), "{covered}");
+    }
+
+    #[test]
+    fn keys_under_one_permission_need_one_search() {
+        let prefix = Permission { perm_type: Type::Write as i32, key: "a/".into(), range_end: "a0".into() };
+        let (tree, searches) = (&GrantedKeys::by([&prefix].into_iter(), TreeOrder::default()).write, Cell::new(0));
+        let keys: Vec<String> = (1000..2000).map(|number| format!("a/{number}")).collect();
+        assert!(tree.cover_each(|from| {
+            keys.iter().map(String::as_bytes).find(|key| *key >= from).inspect(|_| searches.set(searches.get() + 1))
+        }));
+        assert_eq!(searches.get(), 1);
     }
 
     #[test]

@@ -62,20 +62,20 @@ impl<'s> Rights<'s> {
 
     /// Checks that the caller may read these keys.
     pub fn read(&self, range: &KeyRange) -> Result<(), Error> {
-        self.keys(range, |granted| &granted.read)
+        self.check_granted(|granted| granted.read.cover(range))
     }
 
     /// Checks that the caller may write these keys.
     pub fn write(&self, range: &KeyRange) -> Result<(), Error> {
-        self.keys(range, |granted| &granted.write)
+        self.check_granted(|granted| granted.write.cover(range))
     }
 
-    fn keys(&self, range: &KeyRange, right: fn(&GrantedKeys) -> &PermissionTree) -> Result<(), Error> {
+    fn check_granted(&self, allows: impl FnOnce(&GrantedKeys) -> bool) -> Result<(), Error> {
         if has_role(self.known_user()?, ROOT) {
             return Ok(());
         }
         let granted = self.store.granted(self.caller.user());
-        let may = granted.is_some_and(|granted| right(granted).cover(range));
+        let may = granted.is_some_and(|granted| allows(granted));
         if may { Ok(()) } else { Err(Error::PermissionDenied) }
     }
 
@@ -142,19 +142,19 @@ impl<'s> Rights<'s> {
     /// Checks that the caller may revoke or renew a lease, or attach another key. The caller needs write permission for
     /// all keys of the lease.
     pub fn write_lease(&self, id: i64, lessor: &Lessor) -> Result<(), Error> {
-        self.each_key(id, lessor, |key| self.write(key))
+        self.each_key(id, lessor, |granted| &granted.write)
     }
 
     /// Checks that the caller may see which keys are attached to a lease.
     pub fn read_lease(&self, id: i64, lessor: &Lessor) -> Result<(), Error> {
-        self.each_key(id, lessor, |key| self.read(key))
+        self.each_key(id, lessor, |granted| &granted.read)
     }
 
-    fn each_key(&self, id: i64, lessor: &Lessor, right: impl Fn(&KeyRange) -> Result<(), Error>) -> Result<(), Error> {
-        if self.admin().is_ok() {
+    fn each_key(&self, id: i64, lessor: &Lessor, right: fn(&GrantedKeys) -> &PermissionTree) -> Result<(), Error> {
+        if lessor.keys(id).next().is_none() || self.admin().is_ok() {
             return Ok(());
         }
-        lessor.keys(id).try_for_each(|key| right(&KeyRange::Key(key.to_vec().into())))
+        self.check_granted(|granted| right(granted).cover_each(|from| lessor.first_key_from(id, from)))
     }
 }
 

@@ -2,18 +2,23 @@
 
 use std::{
     collections::{BTreeSet, HashMap},
+    ops::Bound,
     time::{Duration, Instant},
 };
 
 use forebay_keyspace::Change;
 use forebay_proto::{Error, etcdserverpb::LeaseCheckpoint, leasepb};
 use forebay_storage::failpoint::{Point, reach};
+use parking_lot::{Mutex, MutexGuard};
 
 use super::{
     LeaseRules, MAX_TTL_SECONDS,
     memory::{AttachedKeys, KeySet, LeaseMemory},
     spread,
 };
+
+/// The number of changes that are observed at once. They take less than a millisecond.
+const CHANGES_PER_LOCK: usize = 1024;
 
 /// A granted lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -170,11 +175,30 @@ impl Lessor {
         self.leases.get(&id).into_iter().flat_map(|lease| lease.keys.iter().map(|key| &key[..]))
     }
 
-    /// Updates the table after a change of a key: detaches the key from its old lease and attaches it to the new one.
-    pub fn observe(&mut self, change: &Change) {
-        let old = change.prev.as_ref().map_or(0, |prev| prev.lease());
-        let new = if change.version.is_tombstone() { 0 } else { change.version.lease() };
-        let key = change.version.key();
+    /// The first key of a lease that is not below `from`.
+    pub fn first_key_from(&self, id: i64, from: &[u8]) -> Option<&[u8]> {
+        self.leases
+            .get(&id)?
+            .keys
+            .range::<[u8], _>((Bound::Included(from), Bound::Unbounded))
+            .next()
+            .map(|key| &key[..])
+    }
+
+    /// Updates a shared table after the changes of a txn. Others get the lock in between, because there may be millions.
+    pub fn observe_all(shared: &Mutex<Lessor>, changes: &[Change]) {
+        for changes in changes.chunks(CHANGES_PER_LOCK) {
+            if changes.iter().any(|change| leases_of(change) != (0, 0)) {
+                let mut lessor = shared.lock();
+                changes.iter().for_each(|change| lessor.observe(change));
+                MutexGuard::unlock_fair(lessor);
+            }
+        }
+    }
+
+    /// Detaches a changed key from its old lease, and attaches it to the new one.
+    fn observe(&mut self, change: &Change) {
+        let ((old, new), key) = (leases_of(change), change.version.key());
         // A key can name a lease without being attached to it: old etcd releases lose leases, and the ID is used again.
         if old == new && (new == 0 || self.leases.get(&new).is_some_and(|lease| lease.keys.contains(key))) {
             return;
@@ -371,6 +395,12 @@ impl Lease {
     }
 }
 
+/// The leases of a key before and after a change; 0 stands for none.
+fn leases_of(change: &Change) -> (i64, i64) {
+    let new = if change.version.is_tombstone() { 0 } else { change.version.lease() };
+    (change.prev.as_ref().map_or(0, |prev| prev.lease()), new)
+}
+
 fn from_seconds(count: i64) -> Duration {
     Duration::from_secs(u64::try_from(count).unwrap_or(0))
 }
@@ -421,6 +451,31 @@ mod tests {
         assert!(matches!(lessor.renew(2, start + seconds(5)), Renewal::Renewed { .. }));
         lessor.postpone_expiries(2, start + seconds(6), seconds(1));
         assert_eq!(lessor.expired(start + seconds(7), 10), [1]);
+    }
+
+    #[test]
+    fn a_large_txn_attaches_all_its_keys_and_waits_for_the_table_only_if_they_have_leases() {
+        let (mut lessor, now) = primary();
+        lessor.grant(7, 10, now).unwrap();
+        let (shared, mut keyspace) = (&Mutex::new(lessor), forebay_keyspace::Keyspace::new());
+        let mut put_all = |lease| {
+            let mut txn = keyspace.write();
+            (0..3000_u32).for_each(|key| drop(txn.put(&key.to_be_bytes(), b"", lease)));
+            txn.changes().to_vec()
+        };
+        let (changes, (done, finished)) = (put_all(0), std::sync::mpsc::channel());
+        std::thread::scope(|scope| {
+            let _locked = shared.lock();
+            scope.spawn(|| {
+                Lessor::observe_all(shared, &changes);
+                done.send(())
+            });
+            finished.recv_timeout(seconds(10)).expect("it needs no lock");
+        });
+        for (lease, attached) in [(7, 3000), (0, 0)] {
+            Lessor::observe_all(shared, &put_all(lease));
+            assert_eq!(shared.lock().keys(7).count(), attached);
+        }
     }
 
     #[test]
