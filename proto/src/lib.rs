@@ -56,6 +56,13 @@ generated! {
     /// The envelope of a `.snap` file.
     snappb
 }
+/// The messages of gRPC's standard health service.
+pub mod health {
+    include!("generated/grpc.health.v1.rs");
+
+    /// The encoded `FileDescriptorSet` of the service, for server reflection.
+    pub const DESCRIPTORS: &[u8] = include_bytes!("generated/health_descriptors.bin");
+}
 
 mod error;
 pub mod json;
@@ -73,7 +80,7 @@ pub use error::Error;
 pub use nesting::{NestingError, TXN_DEPTH_MAX, decode_raft_request, decode_txn, each_part, txn_operations};
 pub use range::{KeyRange, key_after, prefix_end};
 
-/// The encoded `FileDescriptorSet` of all files, for server reflection.
+/// The encoded `FileDescriptorSet` of etcd's files, for server reflection.
 pub const DESCRIPTORS: &[u8] = include_bytes!("generated/descriptors.bin");
 
 /// The metadata key that makes a gateway keep the members' own client URLs in a member list. Its value is ignored.

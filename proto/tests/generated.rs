@@ -39,7 +39,11 @@ fn generate(out: &Path) -> Result<(), Box<dyn Error>> {
     let descriptors = protox::compile(FILES.map(|name| format!("proto/{name}.proto")), ["proto"])?;
     fs::write(out.join("descriptors.bin"), descriptors.encode_to_vec())?;
     let mut config = prost_build::Config::new();
-    Ok(config.out_dir(out).bytes(["."]).service_generator(Box::new(ClientsAndKvServer)).compile_fds(descriptors)?)
+    config.out_dir(out).bytes(["."]).service_generator(Box::new(ClientsAndKvServer)).compile_fds(descriptors)?;
+
+    let health = protox::compile(["proto/health.proto"], ["proto"])?;
+    fs::write(out.join("health_descriptors.bin"), health.encode_to_vec())?;
+    Ok(prost_build::Config::new().out_dir(out).compile_fds(health)?)
 }
 
 fn read_files(dir: &Path) -> io::Result<BTreeMap<OsString, Vec<u8>>> {

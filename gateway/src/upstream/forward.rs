@@ -96,11 +96,8 @@ impl Pool {
         pool.retry_budget.earn();
         // Calls without facts from admission are the gateway's own.
         let (is_own, mut start_index) = (call.admitted.is_none(), pool.next_start_index());
-        let read = if self.may_hedge(method, || is_own || head.extensions.get::<OwnCall>().is_some()) {
-            upload.take_whole()
-        } else {
-            None
-        };
+        let is_own_call = || is_own || head.extensions.get::<OwnCall>().is_some();
+        let read = if self.may_hedge(method, is_own_call) { upload.take_whole() } else { None };
         upload.rewind();
         let (mut tried, mut learners) = (TriedEndpoints::default(), TriedEndpoints::default());
         let mut waiting_since = None;
@@ -198,6 +195,17 @@ impl Pool {
                         return Err(CallFailure::Broken(error));
                     }
                     failure = Some(CallFailure::Broken(error));
+                    pool.metrics.retried("lost");
+                }
+                ExchangeError::BadGateway(status) => {
+                    tried.add(&endpoint);
+                    // The budget allows one retry in ten calls, and a load balancer may send one in three to a dead
+                    // member. The gateway's own calls are few, and many clients depend on each.
+                    let is_affordable = || is_own_call() || pool.retry_budget.spend();
+                    if method.effect == Effect::Mutation || !upload.rewind() || !is_affordable() {
+                        return Err(CallFailure::Refused(status));
+                    }
+                    failure = Some(CallFailure::Refused(status));
                     pool.metrics.retried("lost");
                 }
                 ExchangeError::Ended(failure) => return Err(failure),

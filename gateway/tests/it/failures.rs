@@ -309,7 +309,7 @@ async fn an_http_error_of_a_proxy_is_mapped_as_in_grpc_go() {
     let setup = Setup::new(1).await;
     for (http, code) in [(404, 12), (403, 7), (503, 14), (418, 2)] {
         setup.fakes[0].then(FakeAction::Http(http));
-        assert_eq!(call(&setup.gateway.api(), request(RANGE, "r")).await.status().0, code, "{http}");
+        assert_eq!(call(&setup.gateway.api(), request(PUT, "p")).await.status().0, code, "{http}");
     }
 }
 

@@ -98,6 +98,8 @@ struct Inner {
     frozen: watch::Sender<usize>,
     /// How long the member takes to answer a leader check.
     check_delay: Mutex<Duration>,
+    /// The number of health checks that get a load balancer's 502 from now on.
+    lost_checks: AtomicUsize,
     acts: Mutex<VecDeque<FakeAction>>,
     seen: Mutex<Vec<ReceivedCall>>,
     status: Mutex<StatusResponse>,
@@ -123,6 +125,7 @@ impl FakeMember {
             streams_max: AtomicU32::new(STREAMS_MAX),
             frozen: watch::Sender::new(0),
             check_delay: Mutex::default(),
+            lost_checks: AtomicUsize::new(0),
             acts: Mutex::default(),
             seen: Mutex::default(),
             status: Mutex::new(status),
@@ -179,6 +182,10 @@ impl FakeMember {
 
     pub(crate) fn set_check_delay(&self, delay: Duration) {
         *self.0.check_delay.lock() = delay;
+    }
+
+    pub(crate) fn lose_checks(&self, count: usize) {
+        self.0.lost_checks.store(count, Ordering::SeqCst);
     }
 
     pub(crate) fn set_status(&self, change: impl FnOnce(&mut StatusResponse)) {
@@ -266,6 +273,10 @@ impl FakeMember {
     async fn answer(&self, request: http::Request<RecvStream>, mut respond: SendResponse<Bytes>) -> Option<()> {
         let path = request.uri().path().to_owned();
         if path == "/grpc.health.v1.Health/Check" {
+            if self.0.lost_checks.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |left| left.checked_sub(1)).is_ok() {
+                respond.send_response(head_of(502), true).unwrap();
+                return Some(());
+            }
             let delay = *self.0.check_delay.lock();
             if !delay.is_zero() {
                 time::sleep(delay).await;

@@ -171,3 +171,42 @@ async fn only_small_reads_of_the_gateway_are_repeated_and_only_at_a_load_balance
         assert_eq!((is_answered, balancer.received().len()), (sent == 3, sent), "{read:?}, {is_own}, {ids:?}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn reads_are_retried_if_a_load_balancer_reaches_no_member_and_writes_are_not() {
+    for (path, http, code, sent) in [(RANGE, 502, 0, 2), (RANGE, 503, 0, 2), (RANGE, 504, 14, 1), (PUT, 502, 14, 1)] {
+        let setup = Setup::new(1).await;
+        setup.fakes[0].then(FakeAction::Http(http));
+        let answer = call(&setup.gateway.api(), request(path, "r")).await;
+        assert_eq!((answer.status().0, setup.calls_received()), (code, sent), "{path}, {http}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_the_gateways_own_reads_are_retried_beyond_the_budget() {
+    let (setup, get) = (Setup::new(1).await, RangeRequest { key: "a".into(), ..Default::default() });
+    for _ in 0..50 {
+        setup.fakes[0].then(FakeAction::Http(502));
+        assert_eq!(own_read(&setup, &get).await.status().0, 0);
+    }
+    for _ in 0..50 {
+        setup.fakes[0].then(FakeAction::Http(502));
+    }
+    let answer = call(&setup.gateway.api(), request(RANGE, "r")).await;
+    assert_eq!(answer.status(), (14, "unexpected HTTP status code 502 Bad Gateway".into()));
+    assert!(setup.calls_received() < 120, "{}", setup.calls_received());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_load_balancer_is_healthy_if_a_repeated_probe_reaches_a_member() {
+    let (_gateway, pool, members) = behind_tcp_balancer().await;
+    for (lost, expected) in [(2, EndpointRank::Good), (usize::MAX, EndpointRank::Doubtful)] {
+        let mut worst = EndpointRank::Good;
+        for _ in 0..300 {
+            members.iter().for_each(|member| member.lose_checks(lost));
+            sleep(Duration::from_millis(100)).await;
+            worst = Some(rank(&pool)).filter(|rank| *rank != EndpointRank::Good).unwrap_or(worst);
+        }
+        assert_eq!(worst, expected);
+    }
+}

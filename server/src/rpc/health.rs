@@ -3,27 +3,11 @@
 use std::pin::Pin;
 
 use forebay_edge::{Body, Request, Response, grpc};
+use forebay_proto::health::{HealthCheckRequest, HealthCheckResponse, health_check_response::ServingStatus};
 use futures::{Stream, StreamExt as _, stream};
-use prost::Message;
 use tonic::Status;
 
 use crate::member::Member;
-
-#[derive(Clone, PartialEq, Message)]
-struct HealthCheckRequest {
-    #[prost(string, tag = "1")]
-    service: String,
-}
-
-#[derive(Clone, PartialEq, Message)]
-struct HealthCheckResponse {
-    #[prost(int32, tag = "1")]
-    status: i32,
-}
-
-const SERVING: HealthCheckResponse = HealthCheckResponse { status: 1 };
-const NOT_SERVING: HealthCheckResponse = HealthCheckResponse { status: 2 };
-const SERVICE_UNKNOWN: HealthCheckResponse = HealthCheckResponse { status: 3 };
 
 pub(super) async fn check(member: &Member, request: Request) -> Result<Response, Status> {
     let (_, check) = grpc::unary::<HealthCheckRequest>(request, member.config().max_message_bytes()).await?;
@@ -34,7 +18,11 @@ pub(super) async fn check(member: &Member, request: Request) -> Result<Response,
 }
 
 fn state(serves: bool) -> HealthCheckResponse {
-    if serves { SERVING } else { NOT_SERVING }
+    response(if serves { ServingStatus::Serving } else { ServingStatus::NotServing })
+}
+
+fn response(status: ServingStatus) -> HealthCheckResponse {
+    HealthCheckResponse { status: status.into() }
 }
 
 /// Streams the current state, and the new state at each change, until the member begins to stop.
@@ -51,7 +39,7 @@ pub(super) async fn watch(member: &Member, request: Request) -> Result<Response,
                 () = member.draining() => false,
             };
             let serves = goes_on && *serving.borrow_and_update();
-            let now = if is_known { state(serves) } else { SERVICE_UNKNOWN };
+            let now = if is_known { state(serves) } else { response(ServingStatus::ServiceUnknown) };
             Some((now, goes_on.then_some((member, serving))))
         }
     });

@@ -9,7 +9,11 @@ use tower_service::Service as _;
 
 /// Built on first use, because the decoded descriptors are large and most members are never asked for them.
 static SERVICES: LazyLock<Routes> = LazyLock::new(|| {
-    let builder = || Builder::configure().register_encoded_file_descriptor_set(forebay_proto::DESCRIPTORS);
+    let builder = || {
+        Builder::configure()
+            .register_encoded_file_descriptor_set(forebay_proto::DESCRIPTORS)
+            .register_encoded_file_descriptor_set(forebay_proto::health::DESCRIPTORS)
+    };
     let expected = "our own descriptors are valid";
     Routes::new(builder().build_v1().expect(expected)).add_service(builder().build_v1alpha().expect(expected))
 });

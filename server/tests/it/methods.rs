@@ -74,6 +74,8 @@ async fn reflection_lists_the_services_in_both_versions() {
         let Some(MessageResponse::ListServicesResponse(list)) = response.message_response else {
             panic!("{version} lists nothing");
         };
-        assert!(list.service.iter().any(|service| service.name == "etcdserverpb.KV"), "{list:?}");
+        for name in ["etcdserverpb.KV", "grpc.health.v1.Health"] {
+            assert!(list.service.iter().any(|service| service.name == name), "{list:?}");
+        }
     }
 }

@@ -181,9 +181,8 @@ impl PendingWrite {
                 Some(code) => !may_have_happened(code),
                 None => return answer.map(|response| response.map(|body| body.metered(self)).into()),
             },
-            Err(failure) => {
-                matches!(failure, CallFailure::Refused(_) | CallFailure::Unreachable | CallFailure::Draining)
-            }
+            Err(CallFailure::Refused(status)) => !may_have_happened(status.code()),
+            Err(failure) => matches!(failure, CallFailure::Unreachable | CallFailure::Draining),
         };
         if was_refused {
             self.revision = Some(0);

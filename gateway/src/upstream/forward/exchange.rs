@@ -40,7 +40,9 @@ pub(crate) enum ExchangeError {
     Learner(Box<Response>),
     /// The stream broke. The upstream may have carried out the call.
     Lost(BoxError),
-    /// The call is over and is not sent again: the client's side ended it, or the response was an HTTP error.
+    /// A load balancer has found no member for the call, or has lost it. The member may have carried out the call.
+    BadGateway(Status),
+    /// The call is over and is not sent again: the client's side ended it, or the response was another HTTP error.
     Ended(CallFailure),
 }
 
@@ -51,6 +53,7 @@ impl ExchangeError {
             ExchangeError::Unsent | ExchangeError::Refused => Err(CallFailure::Unreachable),
             ExchangeError::Overloaded(refusal) | ExchangeError::Learner(refusal) => Ok(refusal),
             ExchangeError::Lost(error) => Err(CallFailure::Broken(error)),
+            ExchangeError::BadGateway(status) => Err(CallFailure::Refused(status)),
             ExchangeError::Ended(failure) => Err(failure),
         }
     }
@@ -110,7 +113,10 @@ pub(crate) async fn exchange(
                 ExchangeError::Refused => metrics.refused.inc(),
                 ExchangeError::Lost(_) => metrics.broken.inc(),
                 ExchangeError::Unsent => metrics.unsent.inc(),
-                ExchangeError::Overloaded(_) | ExchangeError::Learner(_) | ExchangeError::Ended(_) => {}
+                ExchangeError::Overloaded(_)
+                | ExchangeError::Learner(_)
+                | ExchangeError::BadGateway(_)
+                | ExchangeError::Ended(_) => {}
             }
             return Err((end, upload));
         }
@@ -129,11 +135,10 @@ pub(crate) async fn exchange(
     if code.is_some_and(|code| code != Code::Ok) && response::is_from_learner(&head.headers) {
         return Err((ExchangeError::Learner(Response::from_parts(head, Body::empty()).into()), upload));
     }
-    upload.settle();
     if code.is_none() && head.status != http::StatusCode::OK {
-        let status = Status::new(code_of_http(head.status), format!("unexpected HTTP status code {}", head.status));
-        return Err((ExchangeError::Ended(CallFailure::Refused(status)), upload));
+        return Err((classify_http(head.status), upload));
     }
+    upload.settle();
     if http_body::Body::is_end_stream(&download) {
         return Ok(Response::from_parts(head, Body::empty()).into());
     }
@@ -208,16 +213,22 @@ fn classify(connection: &Connection, error: Error) -> ExchangeError {
     }
 }
 
-/// Maps an HTTP error to the gRPC code that grpc-go uses. Such an error does not come from etcd, but for example from a
-/// proxy.
-fn code_of_http(status: http::StatusCode) -> Code {
-    match status.as_u16() {
+/// Classifies an HTTP error, and gives it the gRPC code that grpc-go uses. Such an error does not come from etcd, but
+/// for example from a load balancer.
+fn classify_http(http_status: http::StatusCode) -> ExchangeError {
+    let code = match http_status.as_u16() {
         400 => Code::Internal,
         401 => Code::Unauthenticated,
         403 => Code::PermissionDenied,
         404 => Code::Unimplemented,
         429 | 502 | 503 | 504 => Code::Unavailable,
         _ => Code::Unknown,
+    };
+    let status = Status::new(code, format!("unexpected HTTP status code {http_status}"));
+    // A 504 is not retried, because a member may still be working on the call.
+    match http_status.as_u16() {
+        502 | 503 => ExchangeError::BadGateway(status),
+        _ => ExchangeError::Ended(CallFailure::Refused(status)),
     }
 }
 

@@ -13,6 +13,7 @@ use forebay_proto::{
         RangeRequest, RangeResponse, ResponseHeader, StatusRequest, StatusResponse, WatchCreateRequest, WatchRequest,
         WatchResponse, watch_request::RequestUnion,
     },
+    health::{HealthCheckRequest, HealthCheckResponse, health_check_response::ServingStatus},
     methods::{HEALTH_CHECK, Method, RANGE, STATUS, WATCH},
 };
 use prost::Message;
@@ -26,21 +27,15 @@ use crate::{
     response::{self, ResponsePart, ResponseReader},
     upstream::{
         connections::connection::Connection,
-        forward::{exchange::exchange, upload::Upload},
+        forward::{
+            exchange::{ExchangeError, exchange},
+            upload::Upload,
+        },
     },
 };
 
-/// The part of `grpc.health.v1` that a probe needs.
-#[derive(Clone, PartialEq, Message)]
-struct HealthCheckRequest {}
-
-#[derive(Clone, PartialEq, Message)]
-struct HealthCheckResponse {
-    #[prost(int32, tag = "1")]
-    status: i32,
-}
-
-const SERVING: i32 = 1;
+/// How often a call is sent while a load balancer responds that it has reached no member. The next one may be alive.
+const ATTEMPTS_MAX: usize = 5;
 
 /// Time limit for the read that finds out whether a member has a leader.
 const READ_MAX: Duration = Duration::from_secs(1);
@@ -50,7 +45,8 @@ const READ_MAX: Duration = Duration::from_secs(1);
 pub(crate) async fn probe(connection: &Arc<Connection>, via: &http::HeaderValue) -> EndpointHealth {
     let check = async {
         let began = Instant::now();
-        let checked = call_unary::<HealthCheckResponse>(connection, HEALTH_CHECK, &HealthCheckRequest {}, via).await;
+        let checked =
+            call_unary::<HealthCheckResponse>(connection, HEALTH_CHECK, &HealthCheckRequest::default(), via).await;
         if !checked.as_ref().is_err_and(|status| status.code() == Code::Unavailable) {
             connection.endpoint.round_trip.record(began.elapsed());
         }
@@ -60,7 +56,7 @@ pub(crate) async fn probe(connection: &Arc<Connection>, via: &http::HeaderValue)
     let (checked, status) =
         tokio::join!(check, call_unary::<StatusResponse>(connection, STATUS, &StatusRequest {}, via));
     let serving = match checked {
-        Ok(response) => response.status == SERVING,
+        Ok(response) => response.status() == ServingStatus::Serving,
         Err(status) if is_loop(&status) => return EndpointHealth::of(EndpointRank::Ourselves),
         // Not every etcd-compatible server has the service.
         Err(status) => status.code() != Code::Unavailable,
@@ -139,8 +135,14 @@ async fn call(
         headers.insert(grpc::HAS_LEADER, http::HeaderValue::from_static("true"));
     }
     headers.insert(http::header::CONTENT_TYPE, http::HeaderValue::from_static("application/grpc"));
-    let upload = Upload::new(method, Body::full(grpc::encode(message)), usize::MAX >> 1);
-    let response = exchange(connection, None, method, &request.into_parts().0, None, upload).await;
+    let (head, mut attempts) = (request.into_parts().0, 1);
+    let response = loop {
+        let upload = Upload::new(method, Body::full(grpc::encode(message)), usize::MAX >> 1);
+        match exchange(connection, None, method, &head, None, upload).await {
+            Err((ExchangeError::BadGateway(_), _)) if attempts < ATTEMPTS_MAX => attempts += 1,
+            response => break response,
+        }
+    };
     response.or_else(|(end, _)| end.without_retry()).map_err(|failure| Status::unavailable(failure.to_string()))
 }
 
