@@ -5,6 +5,7 @@
 //! which the member and the gateway implement.
 
 mod access;
+mod counted_messages;
 mod details;
 mod exposition;
 mod health;

@@ -120,14 +120,19 @@ impl ResponseMessages {
 
     /// The length of the next message, as soon as it is known; 0 if there is no more message.
     pub async fn next_len(&mut self) -> usize {
+        std::future::poll_fn(|cx| self.poll_next_len(cx)).await
+    }
+
+    /// Like [`ResponseMessages::next_len`], as a poll function.
+    pub fn poll_next_len(&mut self, cx: &mut Context<'_>) -> Poll<usize> {
         loop {
             if let Some([_, len @ ..]) = self.buffer.peek_prefix() {
-                return u32::from_be_bytes(len) as usize;
+                return Poll::Ready(u32::from_be_bytes(len) as usize);
             }
             if self.status.is_some() {
-                return 0;
+                return Poll::Ready(0);
             }
-            std::future::poll_fn(|cx| self.poll_more(cx)).await;
+            ready!(self.poll_more(cx));
         }
     }
 

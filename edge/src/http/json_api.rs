@@ -1,6 +1,7 @@
 //! The JSON API: turns an HTTP request into a gRPC call, and the response messages into JSON.
 
 use std::{
+    future::poll_fn,
     pin::Pin,
     task::{Context, Poll, ready},
     time::Duration,
@@ -18,7 +19,7 @@ use http_body_util::{BodyExt as _, StreamBody};
 use tokio::time::{Instant, Sleep};
 use tonic::{Code, Status};
 
-use super::{HttpState, JsonDialect, metadata::Metadata, plain_response::with_type};
+use super::{HttpState, JsonDialect, counted_messages::CountedMessages, metadata::Metadata, plain_response::with_type};
 use crate::{
     Body, BoxError, Request, Response,
     grpc::{PREFIX, ResponseMessages},
@@ -114,9 +115,10 @@ impl HttpState {
             } else {
                 self.one_message(route, headers, request).await?
             };
-            request.extensions_mut().insert(memory);
-            let (headers, mut replies) = ResponseMessages::new(self.api.call(request).await);
-            let first = replies.next().await;
+            request.extensions_mut().insert(memory.clone());
+            let (headers, replies) = ResponseMessages::new(self.api.call(request).await);
+            let mut replies = CountedMessages::new(replies, memory);
+            let first = poll_fn(|cx| replies.poll_next(cx)).await;
             Ok((headers, replies, first))
         });
         let (headers, replies, first) = match first.await {
@@ -378,7 +380,7 @@ struct JsonLinesBody {
     route: &'static Route,
     dialect: JsonDialect,
     /// `None` after the stream has ended.
-    replies: Option<ResponseMessages>,
+    replies: Option<CountedMessages>,
     deadline: Option<Pin<Box<Sleep>>>,
     /// The message of the first line, which was read to choose the response's status.
     first: Option<Bytes>,

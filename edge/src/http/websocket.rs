@@ -210,34 +210,30 @@ async fn answer(
     call: Request,
     sink: &mut (impl Sink<Message, Error = tungstenite::Error> + Unpin),
 ) -> Result<(), BoxError> {
+    let memory = RequestMemory::of(call.extensions());
     let mut body = shared.json(path, call).await.into_body();
-    let mut rest = BytesMut::new();
-    // Data that was not sent yet. It is kept because its memory permits also cover the lines.
-    let mut pieces = Vec::new();
     // A body that fails has named the reason in its last line.
     while let Some(Ok(frame)) = body.frame().await {
-        let Ok(data) = frame.into_data() else { continue };
-        rest.extend_from_slice(&data);
-        pieces.push(data);
-        while let Some(end) = rest.iter().position(|byte| *byte == b'\n') {
-            let line = rest.split_to(end + 1).freeze();
-            send(sink, line.slice(..end)).await?;
-        }
-        if rest.is_empty() {
-            (rest, pieces) = Default::default();
+        // No line spans two frames.
+        let Ok(lines) = frame.into_data() else { continue };
+        for line in lines.split(|byte| *byte == b'\n') {
+            send(sink, lines.slice_ref(line), &memory).await?;
         }
     }
-    send(sink, rest.freeze()).await
+    Ok(())
 }
 
+/// Sends a line as a message, unless it is empty.
 async fn send(
     sink: &mut (impl Sink<Message, Error = tungstenite::Error> + Unpin),
     line: Bytes,
+    memory: &RequestMemory,
 ) -> Result<(), BoxError> {
     let mut rest = Bytes::from(Utf8Bytes::try_from(line)?);
     let mut kind = Data::Text;
     while !rest.is_empty() {
         let payload = rest.split_to(rest.len().min(FRAME_BYTES_MAX));
+        memory.record_transfer(payload.len());
         sink.send(Message::Frame(frame::Frame::message(payload, OpCode::Data(kind), rest.is_empty()))).await?;
         kind = Data::Continue;
     }

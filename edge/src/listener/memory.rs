@@ -118,6 +118,11 @@ impl RequestMemory {
         bytes.saturating_mul(self.factor)
     }
 
+    /// Returns true if memory is reserved for the data that the response has at the moment.
+    pub(crate) fn is_counted(&self) -> bool {
+        self.exchange.as_ref().is_some_and(|exchange| exchange.is_counted())
+    }
+
     /// Records that the client has read or sent this many bytes.
     pub(crate) fn record_transfer(&self, bytes: usize) {
         if let Some(exchange) = &self.exchange {
