@@ -72,6 +72,7 @@ pub async fn up(config: ServerConfig) -> anyhow::Result<RoleExit> {
         advertise_client_urls: Vec::new(),
         admission: AdmissionConfig {
             policy: policy(file.as_mut())?,
+            memory_bytes: settings::bundled_gateway_memory(&config),
             lists_in_pages: false,
             local_member: Some(Arc::new(BundledMember(member.clone()))),
             has_certificate_users: member.config().client_cert_auth,

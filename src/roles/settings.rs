@@ -6,7 +6,7 @@ use forebay_edge::{
     http::{HttpOptions, Origins},
     listener::ListenerLimits,
 };
-use forebay_gateway::mirror::MirrorConfig;
+use forebay_gateway::{AdmissionConfig, mirror::MirrorConfig};
 use forebay_server::GRPC_OVERHEAD_BYTES;
 use rustix::process::{Resource, getrlimit};
 
@@ -35,6 +35,15 @@ pub(super) fn member_limits(config: &ServerConfig) -> ListenerLimits {
     };
     warn_about_request_limit(config.member.max_message_bytes(), &limits);
     limits
+}
+
+/// Returns the memory of the gateway that runs in a member's process. Its waiting requests must not fill the member.
+pub(super) fn bundled_gateway_memory(config: &ServerConfig) -> usize {
+    let default = AdmissionConfig::default().memory_bytes;
+    match forebay_server::memory_limit(config.member.memory_limit) {
+        0 => default,
+        memory => usize::try_from(memory / 4).map_or(default, |quarter| quarter.min(default)),
+    }
 }
 
 /// Warns if a request of the allowed size does not fit into the memory of a listener.

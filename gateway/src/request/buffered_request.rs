@@ -56,7 +56,7 @@ pub(crate) async fn read<E: From<CallFailure>>(
                 }
                 if !read_to_end || has_ended {
                     let is_compressed = pieces.iter().find_map(|piece: &Bytes| piece.first()) != Some(&0);
-                    let message = (!is_compressed).then(|| first_message(&pieces, frame_len));
+                    let message = (!is_compressed).then(|| first_message(&mut pieces, frame_len));
                     return Ok(BufferedRequest { message, body: rejoin(pieces, body) });
                 }
                 if len > frame_len {
@@ -89,18 +89,14 @@ fn framed_len(pieces: &VecDeque<Bytes>, len: usize) -> Option<usize> {
     Some(PREFIX + u32::from_be_bytes([next(), next(), next(), next()]) as usize)
 }
 
-/// Returns the first message. It is copied only if it came in several pieces, which is rare.
-fn first_message(pieces: &VecDeque<Bytes>, frame_len: usize) -> Bytes {
-    match pieces.front() {
-        Some(piece) if piece.len() >= frame_len => piece.slice(PREFIX..frame_len),
-        _ => {
-            let mut whole = BytesMut::with_capacity(frame_len);
-            for piece in pieces {
-                whole.extend_from_slice(&piece[..piece.len().min(frame_len - whole.len())]);
-            }
-            whole.freeze().slice(PREFIX..)
-        }
+/// Returns the first message. If it came in several pieces, they are joined, so that it is in memory only once.
+fn first_message(pieces: &mut VecDeque<Bytes>, frame_len: usize) -> Bytes {
+    if pieces[0].len() < frame_len {
+        let mut joined = BytesMut::with_capacity(pieces.iter().map(Bytes::len).sum());
+        pieces.drain(..).for_each(|piece| joined.extend_from_slice(&piece));
+        pieces.push_back(joined.freeze());
     }
+    pieces[0].slice(PREFIX..frame_len)
 }
 
 /// Puts the pieces that were already read back in front of the rest of the body.
@@ -155,6 +151,16 @@ mod tests {
             let (message, body) = intake(two, size, 3).await;
             assert_eq!((message.as_deref(), &body[..]), (Some(&b"abc"[..]), &two[..]), "pieces of {size}");
         }
+    }
+
+    #[tokio::test]
+    async fn a_message_in_several_pieces_shares_its_memory_with_the_body() {
+        let frames =
+            b"\0\0\0\0\x03abc".chunks(3).map(|piece| Ok::<_, BoxError>(Frame::data(Bytes::from_static(piece))));
+        let body = Body::new(StreamBody::new(stream::iter(frames)));
+        let mut request = read::<CallFailure>(body, 3, true, |_| Ok(())).await.unwrap();
+        let forwarded = request.body.frame().await.unwrap().unwrap().into_data().unwrap();
+        assert!(std::ptr::eq(&forwarded[PREFIX..], &request.message.unwrap()[..]));
     }
 
     #[tokio::test]
