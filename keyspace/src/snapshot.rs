@@ -156,15 +156,13 @@ impl<'s> Snapshot<'s> {
         let now = self.tree.count(range, self.revision);
         let changes = since.iter().flat_map(|batch| batch.since(at + 1));
         let visible = changes.take_while(|change| change.version.mod_revision() <= self.revision);
-        visible.filter(|change| range.contains(change.version.key())).fold(now, |count, change| {
-            match change.version.version() {
-                // A tombstone. Only live keys are deleted, so one key more existed before.
-                0 => count + 1,
-                // The creation of a key.
-                1 => count - 1,
-                _ => count,
-            }
-        })
+        let (mut deleted, mut created) = (0, 0);
+        for change in visible.filter(|change| range.contains(change.version.key())) {
+            // A tombstone has the version 0. Only live keys are deleted.
+            deleted += usize::from(change.version.version() == 0);
+            created += usize::from(change.version.version() == 1);
+        }
+        now + deleted - created
     }
 
     fn record_read_at(&self, at: i64) {

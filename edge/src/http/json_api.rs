@@ -19,11 +19,11 @@ use http_body_util::{BodyExt as _, StreamBody};
 use tokio::time::{Instant, Sleep};
 use tonic::{Code, Status};
 
-use super::{HttpState, JsonDialect, counted_messages::CountedMessages, metadata::Metadata, plain_response::with_type};
+use super::{HttpState, JsonDialect, counted_messages::{CountedMessages, json_len}, metadata::Metadata, plain_response::with_type};
 use crate::{
     Body, BoxError, Request, Response,
     grpc::{PREFIX, ResponseMessages},
-    listener::{RequestBuffer, RequestMemory, SHORT, with_guard},
+    listener::{MemoryPermit, RequestBuffer, RequestMemory, SHORT, with_guard},
     tls::{JsonTlsPeer, TlsPeer},
 };
 
@@ -95,7 +95,7 @@ impl HttpState {
             }
         };
         let (headers, message, end, permit) = within(timeout, answer).await?;
-        let mut json = Vec::with_capacity(message.len() + message.len() / 2);
+        let mut json = Vec::with_capacity(json_len(message.len()));
         route.response(&message, &mut json).map_err(|error| Status::internal(error.to_string()))?;
         let mut response = with_type(::http::StatusCode::OK, "application/json", json).map(|body| body.holding(permit));
         forward_headers(&headers, response.headers_mut());
@@ -117,7 +117,7 @@ impl HttpState {
             };
             request.extensions_mut().insert(memory.clone());
             let (headers, replies) = ResponseMessages::new(self.api.call(request).await);
-            let mut replies = CountedMessages::new(replies, memory);
+            let mut replies = CountedMessages::new(replies, &memory);
             let first = poll_fn(|cx| replies.poll_next(cx)).await;
             Ok((headers, replies, first))
         });
@@ -383,19 +383,24 @@ struct JsonLinesBody {
     replies: Option<CountedMessages>,
     deadline: Option<Pin<Box<Sleep>>>,
     /// The message of the first line, which was read to choose the response's status.
-    first: Option<Bytes>,
+    first: Option<(Bytes, MemoryPermit)>,
     /// The error that ended a snapshot. After its line, the response is aborted, so that a tool such as curl does not
     /// take a part of a backup for the whole.
     abort: Option<Status>,
 }
 
 impl JsonLinesBody {
-    /// Returns the line of a message. The message's memory permit also covers the line.
-    fn line(&self, message: Bytes) -> Result<Bytes, Status> {
-        let mut line = b"{\"result\":".to_vec();
+    /// Returns the line of a message. Without a permit, one that is attached to the message covers the line.
+    fn line(&self, (message, permit): (Bytes, MemoryPermit)) -> Result<Bytes, Status> {
+        let mut line = Vec::with_capacity(json_len(message.len()));
+        line.extend_from_slice(b"{\"result\":");
         self.route.response(&message, &mut line).map_err(|error| Status::internal(error.to_string()))?;
         line.extend_from_slice(b"}\n");
-        Ok(if line.len() > SHORT { with_guard(line, message) } else { line.into() })
+        Ok(match line.len() {
+            _ if permit.is_counted() => permit.with(line.into()),
+            ..=SHORT => line.into(),
+            _ => with_guard(line, message),
+        })
     }
 }
 

@@ -118,9 +118,10 @@ impl RequestMemory {
         bytes.saturating_mul(self.factor)
     }
 
-    /// Returns true if memory is reserved for the data that the response has at the moment.
-    pub(crate) fn is_counted(&self) -> bool {
-        self.exchange.as_ref().is_some_and(|exchange| exchange.is_counted())
+    /// Returns true once the service has reserved memory for a message that becomes JSON. A service that only forwards
+    /// the messages of another process never does.
+    pub(crate) fn is_reserved_by_service(&self) -> bool {
+        self.exchange.as_ref().is_some_and(|exchange| exchange.reserves_for_json.load(Ordering::Relaxed))
     }
 
     /// Records that the client has read or sent this many bytes.
@@ -212,6 +213,9 @@ impl RequestMemory {
     fn counted(&self, bytes: usize) -> Option<(&Arc<ExchangeMemory>, MemoryShare)> {
         let bytes = self.needed_for(bytes);
         let exchange = self.exchange.as_ref().filter(|_| bytes > SHORT)?;
+        if self.factor == JSON_FACTOR {
+            exchange.reserves_for_json.store(true, Ordering::Relaxed);
+        }
         Some((exchange, exchange.budget().share_of(bytes)))
     }
 

@@ -57,6 +57,8 @@ const STREAM_WAIT_MAX: Duration = Duration::from_secs(10);
 const OVERLOADED_FOR: Duration = Duration::from_secs(1);
 /// Pause after all endpoints were tried.
 const ROUND_PAUSE: Duration = Duration::from_millis(50);
+/// How often the gateway sends a call of its own while a load balancer reaches no member. The next one may be alive.
+pub(super) const BAD_GATEWAYS_MAX: usize = 6;
 
 /// How long a call waits for a new connection before it also tries other endpoints. A member may serve its old
 /// connections and refuse new ones, for example after its certificate has expired.
@@ -101,7 +103,7 @@ impl Pool {
         upload.rewind();
         let (mut tried, mut learners) = (TriedEndpoints::default(), TriedEndpoints::default());
         let mut waiting_since = None;
-        let mut failure = None;
+        let (mut failure, mut bad_gateways) = (None, 0);
         loop {
             let unusable =
                 if read.is_some() { tried } else { pool.with_unusable(method.scope, start_index, tried).await };
@@ -201,7 +203,11 @@ impl Pool {
                     tried.add(&endpoint);
                     // The budget allows one retry in ten calls, and a load balancer may send one in three to a dead
                     // member. The gateway's own calls are few, and many clients depend on each.
-                    let is_affordable = || is_own_call() || pool.retry_budget.spend();
+                    bad_gateways += 1;
+let is_affordable = || match is_own_call() {
+true => bad_gateways < BAD_GATEWAYS_MAX,
+false => pool.retry_budget.spend(),
+};
                     if method.effect == Effect::Mutation || !upload.rewind() || !is_affordable() {
                         return Err(CallFailure::Refused(status));
                     }

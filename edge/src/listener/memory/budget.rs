@@ -120,6 +120,8 @@ pub(super) struct ExchangeMemory {
     reserved_units: AtomicUsize,
     /// See [`RequestMemory::mark_as_counted`](super::RequestMemory::mark_as_counted).
     pub(super) is_counted_elsewhere: AtomicBool,
+    /// See [`RequestMemory::is_reserved_by_service`](super::RequestMemory::is_reserved_by_service).
+    pub(super) reserves_for_json: AtomicBool,
     /// The turn of a long request.
     pub(super) turn: OnceLock<UploadTurn>,
 }
@@ -131,6 +133,7 @@ impl ExchangeMemory {
             progress: TransferProgress::default(),
             reserved_units: AtomicUsize::new(0),
             is_counted_elsewhere: AtomicBool::new(false),
+            reserves_for_json: AtomicBool::new(false),
             turn: OnceLock::new(),
         }
     }

@@ -90,6 +90,12 @@ impl<S> SeatLayer<S> {
         SeatLayer { inner, admission, outages, responds_immediately: AtomicBool::new(false) }
     }
 
+    /// Returns true if memory is reserved for the response before the request is sent. A member in this process reserves
+    /// it itself.
+    fn reserves_memory(&self, admitted: &AdmittedRequest) -> bool {
+        admitted.rpc.work() == Work::Read && response_memory(admitted) > SMALL && self.admission.0.local_member.is_none()
+    }
+
     /// The response to a request that got no seat.
     fn refused(&self, admitted: &AdmittedRequest, rejected: RejectReason) -> Box<Response> {
         let reason = match rejected {
@@ -145,7 +151,7 @@ impl<S> SeatLayer<S> {
         admitted.waits.seat(waited);
         shared.metrics.waited_for_seat(waited);
         let mut reserved = None;
-        if reserves_memory(admitted) {
+        if self.reserves_memory(admitted) {
             let reserved = reserved.insert(shared.memory.empty_reservation());
             if reserved.grow(response_memory(admitted), wait_max).boxed().await.is_err() {
                 return Err(Refusal::no_memory().response());
@@ -168,7 +174,7 @@ impl<S: Handler> Handler for SeatLayer<S> {
         let deadline = call.deadline;
         let mut response_future = pin!(async {
             match call.request.extensions().get::<RequestMemory>() {
-                Some(memory) if reserves_memory(&admitted) => memory.mark_as_counted(),
+                Some(memory) if self.reserves_memory(&admitted) => memory.mark_as_counted(),
                 // Thousands of its calls may have queued before the client stopped reading.
                 Some(memory) if memory.exceeds_backlog() => return Err(CallFailure::Refused(MemoryExhausted.into())),
                 _ => {}
@@ -258,11 +264,6 @@ fn seats_of(admitted: &AdmittedRequest) -> &Arc<Seats> {
         Work::Read | Work::Stream => &admitted.policy.reads,
         Work::Write | Work::Control => &admitted.policy.writes,
     }
-}
-
-/// Returns true if memory is reserved for the response before the request is sent.
-fn reserves_memory(admitted: &AdmittedRequest) -> bool {
-    admitted.rpc.work() == Work::Read && response_memory(admitted) > SMALL
 }
 
 /// The most memory that the response will need here, as far as admission could predict.

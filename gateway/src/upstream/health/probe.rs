@@ -27,15 +27,12 @@ use crate::{
     response::{self, ResponsePart, ResponseReader},
     upstream::{
         connections::connection::Connection,
-        forward::{
+        forward::{BAD_GATEWAYS_MAX, 
             exchange::{ExchangeError, exchange},
             upload::Upload,
         },
     },
 };
-
-/// How often a call is sent while a load balancer responds that it has reached no member. The next one may be alive.
-const ATTEMPTS_MAX: usize = 5;
 
 /// Time limit for the read that finds out whether a member has a leader.
 const READ_MAX: Duration = Duration::from_secs(1);
@@ -139,7 +136,7 @@ async fn call(
     let response = loop {
         let upload = Upload::new(method, Body::full(grpc::encode(message)), usize::MAX >> 1);
         match exchange(connection, None, method, &head, None, upload).await {
-            Err((ExchangeError::BadGateway(_), _)) if attempts < ATTEMPTS_MAX => attempts += 1,
+            Err((ExchangeError::BadGateway(_), _)) if attempts < BAD_GATEWAYS_MAX => attempts += 1,
             response => break response,
         }
     };
