@@ -204,11 +204,13 @@ impl Pool {
                     // The budget allows one retry in ten calls, and a load balancer may send one in three to a dead
                     // member. The gateway's own calls are few, and many clients depend on each.
                     bad_gateways += 1;
-let is_affordable = || match is_own_call() {
-true => bad_gateways < BAD_GATEWAYS_MAX,
-false => pool.retry_budget.spend(),
-};
-                    if method.effect == Effect::Mutation || !upload.rewind() || !is_affordable() {
+                    let is_affordable = || match is_own_call() {
+                        true => bad_gateways < BAD_GATEWAYS_MAX,
+                        false => pool.retry_budget.spend(),
+                    };
+                    // A repeated login only leaves an unused token behind.
+                    let is_repeatable = method.effect != Effect::Mutation || method.rpc == Rpc::Authenticate;
+                    if !is_repeatable || !upload.rewind() || !is_affordable() {
                         return Err(CallFailure::Refused(status));
                     }
                     failure = Some(CallFailure::Refused(status));

@@ -174,7 +174,10 @@ async fn only_small_reads_of_the_gateway_are_repeated_and_only_at_a_load_balance
 
 #[tokio::test(start_paused = true)]
 async fn reads_are_retried_if_a_load_balancer_reaches_no_member_and_writes_are_not() {
-    for (path, http, code, sent) in [(RANGE, 502, 0, 2), (RANGE, 503, 0, 2), (RANGE, 504, 14, 1), (PUT, 502, 14, 1)] {
+    let login = ("/etcdserverpb.Auth/Authenticate", 502, 0, 2);
+    for (path, http, code, sent) in
+        [(RANGE, 502, 0, 2), (RANGE, 503, 0, 2), (RANGE, 504, 14, 1), (PUT, 502, 14, 1), login]
+    {
         let setup = Setup::new(1).await;
         setup.fakes[0].then(FakeAction::Http(http));
         let answer = call(&setup.gateway.api(), request(path, "r")).await;

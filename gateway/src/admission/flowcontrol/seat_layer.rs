@@ -93,7 +93,9 @@ impl<S> SeatLayer<S> {
     /// Returns true if memory is reserved for the response before the request is sent. A member in this process reserves
     /// it itself.
     fn reserves_memory(&self, admitted: &AdmittedRequest) -> bool {
-        admitted.rpc.work() == Work::Read && response_memory(admitted) > SMALL && self.admission.0.local_member.is_none()
+        admitted.rpc.work() == Work::Read
+            && response_memory(admitted) > SMALL
+            && self.admission.0.local_member.is_none()
     }
 
     /// The response to a request that got no seat.

@@ -27,7 +27,8 @@ use crate::{
     response::{self, ResponsePart, ResponseReader},
     upstream::{
         connections::connection::Connection,
-        forward::{BAD_GATEWAYS_MAX, 
+        forward::{
+            BAD_GATEWAYS_MAX,
             exchange::{ExchangeError, exchange},
             upload::Upload,
         },
