@@ -19,7 +19,12 @@ use http_body_util::{BodyExt as _, StreamBody};
 use tokio::time::{Instant, Sleep};
 use tonic::{Code, Status};
 
-use super::{HttpState, JsonDialect, counted_messages::{CountedMessages, json_len}, metadata::Metadata, plain_response::with_type};
+use super::{
+    HttpState, JsonDialect,
+    counted_messages::{CountedMessages, json_len},
+    metadata::Metadata,
+    plain_response::with_type,
+};
 use crate::{
     Body, BoxError, Request, Response,
     grpc::{PREFIX, ResponseMessages},

@@ -314,12 +314,19 @@ impl Lessor {
     pub fn promote(&mut self, term: u64, now: Instant, extend: Duration) {
         reach(Point::LeasePromote);
         self.primary = Some(term);
-        let mut ends: Vec<(Duration, i64)> = self.leases.iter().map(|(id, lease)| (lease.left(), *id)).collect();
-        ends.sort_unstable();
-        let delays = spread::delays(ends.iter().map(|(left, _)| *left));
-        for ((left, id), delay) in ends.iter().zip(delays) {
-            self.extend(*id, now, *left + extend + delay);
+        let mut ends: Vec<_> = self.leases.iter_mut().map(|(id, lease)| (lease.left(), *id, lease)).collect();
+        ends.sort_unstable_by_key(|(left, id, _)| (*left, *id));
+        let delays = spread::delays(ends.iter().map(|(left, ..)| *left));
+        // Both sets are built at once, because the new leader sends no heartbeats meanwhile.
+        let (mut order, mut checkpoints) = (Vec::with_capacity(ends.len()), Vec::new());
+        for ((left, id, lease), delay) in ends.into_iter().zip(delays) {
+            let expiry = now + left + extend + delay;
+            lease.expiry = Some(expiry);
+            lease.checkpoint = lease.next_checkpoint(self.rules.checkpoint_interval, now);
+            order.push((expiry, id));
+            checkpoints.extend(lease.checkpoint.map(|at| (at, id)));
         }
+        (self.order, self.checkpoints) = (BTreeSet::from_iter(order), BTreeSet::from_iter(checkpoints));
     }
 
     /// Ends the primary role. From now on another member decides which leases expire.
@@ -360,17 +367,14 @@ impl Lessor {
         self.schedule_checkpoint(id, now);
     }
 
-    /// Schedules the next checkpoint. A lease that expires before that time needs none.
     fn schedule_checkpoint(&mut self, id: i64, now: Instant) {
-        let Some(interval) = self.rules.checkpoint_interval else { return };
+        let interval @ Some(_) = self.rules.checkpoint_interval else { return };
         let lease = self.leases.get_mut(&id).expect("a checkpoint is scheduled for a lease of the table");
         if let Some(checkpoint) = lease.checkpoint.take() {
             self.checkpoints.remove(&(checkpoint, id));
         }
-        if lease.expiry.is_some_and(|expiry| expiry > now + interval) {
-            lease.checkpoint = Some(now + interval);
-            self.checkpoints.insert((now + interval, id));
-        }
+        lease.checkpoint = lease.next_checkpoint(interval, now);
+        self.checkpoints.extend(lease.checkpoint.map(|at| (at, id)));
     }
 }
 
@@ -387,6 +391,11 @@ impl Lease {
             checkpoint: None,
             keys: BTreeSet::new(),
         }
+    }
+
+    /// The time of the next checkpoint. A lease that expires before that time needs none.
+    fn next_checkpoint(&self, interval: Option<Duration>, now: Instant) -> Option<Instant> {
+        Some(now + interval?).filter(|at| self.expiry.is_some_and(|expiry| expiry > *at))
     }
 
     /// The time for which the lease runs when a lessor becomes primary.

@@ -27,6 +27,7 @@ use std::{
         Arc,
         atomic::{AtomicBool, Ordering},
     },
+    time::Duration,
 };
 
 pub(crate) use admin::QUOTAS_PATH;
@@ -45,7 +46,7 @@ use forebay_proto::{
     own_keys::QUOTA_RECORDS,
     txn_operations,
 };
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 /// The prefix of the keys with the quotas. There is one key for each policy, with its quotas in JSON.
@@ -59,6 +60,11 @@ pub(crate) fn is_record(key: &[u8]) -> bool {
     key.starts_with(RECORDS)
 }
 
+/// How long a decision blocks its thread while apply has the keyspace.
+const KEYSPACE_WAIT_MAX: Duration = Duration::from_millis(5);
+/// The number of changes after which requests that wait for the usage get their turn.
+const CHANGES_PER_LOCK: usize = 1024;
+
 /// The quotas, and the data for decisions about them.
 #[derive(Debug)]
 pub(crate) struct Quotas {
@@ -67,6 +73,8 @@ pub(crate) struct Quotas {
     any: AtomicBool,
     /// Set if a key with quotas has changed since usage was last counted.
     outdated: AtomicBool,
+    /// Set if the last attempt to lock the keyspace for a decision has failed.
+    is_keyspace_busy: AtomicBool,
     /// To avoid a deadlock, lock the keyspace before this.
     state: Mutex<QuotaState>,
     /// Notified when a pending write is done.
@@ -87,8 +95,8 @@ struct QuotaState {
 impl Quotas {
     /// Reads the quotas from the keyspace, and counts the usage.
     pub(crate) fn new(keyspace: Arc<Mutex<Keyspace>>) -> Quotas {
-        let (any, outdated) = (AtomicBool::new(false), AtomicBool::new(false));
-        let quotas = Quotas { keyspace, any, outdated, state: Mutex::default(), done: Notify::new() };
+        let (any, outdated, is_keyspace_busy) = Default::default();
+        let quotas = Quotas { keyspace, any, outdated, is_keyspace_busy, state: Mutex::default(), done: Notify::new() };
         quotas.reload(&quotas.keyspace.lock());
         quotas
     }
@@ -102,7 +110,10 @@ impl Quotas {
             return;
         }
         let mut state = self.state.lock();
-        for Change { version, prev } in changes {
+        for (index, Change { version, prev }) in changes.iter().enumerate() {
+            if (index + 1) % CHANGES_PER_LOCK == 0 {
+                MutexGuard::bump(&mut state);
+            }
             let before = prev.as_ref().map(Version::size);
             match version.is_tombstone() {
                 true => state.ledger.delete(version.key(), before.unwrap_or(0)),
@@ -199,15 +210,19 @@ impl Quotas {
 
     /// Decides about a request in a term. An admitted request counts as pending until [`Quotas::done`]. If this member
     /// does not know all pending writes of the term yet, the request must wait.
-    fn admit(&self, id: u64, term: u64, request: &InternalRaftRequest) -> Result<(), QuotaDenial> {
-        let keyspace = self.keyspace.lock();
+    ///
+    /// Returns `None` while apply is busy with a long entry. The calling thread serves other clients, so it cannot wait.
+    fn admit(&self, id: u64, term: u64, request: &InternalRaftRequest) -> Option<Result<(), QuotaDenial>> {
+        let was_busy = self.is_keyspace_busy.load(Ordering::Relaxed);
+        let keyspace = self.keyspace.try_lock_for(if was_busy { Duration::ZERO } else { KEYSPACE_WAIT_MAX });
+        if keyspace.is_none() != was_busy {
+            self.is_keyspace_busy.store(!was_busy, Ordering::Relaxed);
+        }
+        let keyspace = keyspace?;
         let view = StoredObjects(keyspace.snapshot());
         let writes = writes_of(request, &view);
         let mut state = self.state.lock();
-        if state.settled != term {
-            return Err(QuotaDenial::Wait);
-        }
-        state.ledger.admit(id, &writes, &view)
+        Some(if state.settled == term { state.ledger.admit(id, &writes, &view) } else { Err(QuotaDenial::Wait) })
     }
 
     /// Describes the `most` fullest budgets. `describe` gets the quota, the budget's prefix and its usage.
@@ -293,4 +308,21 @@ fn put_keys(request: &InternalRaftRequest) -> impl Iterator<Item = &[u8]> {
         Request::RequestPut(put) => Some(&put.key[..]),
         _ => None,
     }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_decision_does_not_wait_for_a_long_entry() {
+        let keyspace = Arc::new(Mutex::new(Keyspace::new()));
+        let (quotas, request) = (Quotas::new(keyspace.clone()), InternalRaftRequest::default());
+        quotas.settle(1);
+        let applying = keyspace.lock();
+        assert!(quotas.admit(1, 1, &request).is_none());
+        assert!(quotas.admit(2, 1, &request).is_none());
+        drop(applying);
+        assert!(matches!(quotas.admit(1, 1, &request), Some(Ok(()))));
+    }
 }
