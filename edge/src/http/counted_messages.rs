@@ -19,8 +19,8 @@ pub(super) fn json_len(message_len: usize) -> usize {
     message_len + message_len / 2
 }
 
-/// The messages of a response. Each long one that was forwarded comes with a permit for its JSON. A service in this
-/// process attaches its own permit to the message instead.
+/// The messages of a response. Each long one that was forwarded comes with a permit for its JSON. A service that
+/// reserves memory for its messages attaches that permit to them instead.
 pub(super) struct CountedMessages {
     messages: ResponseMessages,
     memory: RequestMemory,

@@ -402,7 +402,7 @@ impl JsonLinesBody {
         self.route.response(&message, &mut line).map_err(|error| Status::internal(error.to_string()))?;
         line.extend_from_slice(b"}\n");
         Ok(match line.len() {
-            _ if permit.is_counted() => permit.with(line.into()),
+            _ if permit.is_counted() => permit.with(line.into_boxed_slice().into()),
             ..=SHORT => line.into(),
             _ => with_guard(line, message),
         })

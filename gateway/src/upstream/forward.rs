@@ -57,7 +57,7 @@ const STREAM_WAIT_MAX: Duration = Duration::from_secs(10);
 const OVERLOADED_FOR: Duration = Duration::from_secs(1);
 /// Pause after all endpoints were tried.
 const ROUND_PAUSE: Duration = Duration::from_millis(50);
-/// How often the gateway sends a call of its own while a load balancer reaches no member. The next one may be alive.
+/// How many times a call is sent while a load balancer reaches no member. The next one may be alive.
 pub(super) const BAD_GATEWAYS_MAX: usize = 6;
 
 /// How long a call waits for a new connection before it also tries other endpoints. A member may serve its old
@@ -73,8 +73,9 @@ impl Pool {
     ///
     /// The call is sent to another endpoint if it certainly did not begin: its stream was never opened, or the upstream
     /// reported that it did not process the call. If the call may have begun, it is sent again only if it changes
-    /// nothing, no response has begun, and the retry budget allows it. `hedging` handles members that accept a read
-    /// but are of no use.
+    /// nothing, no response has begun, and the retry budget allows it. After a load balancer's 502 or 503, logins
+    /// are sent again too, and the gateway's own calls need no budget. `hedging` handles members that accept a read but
+    /// are of no use.
     ///
     /// If no endpoint is available, the call waits for a quarter of its time limit, and at most for the configured
     /// `hold`. Clients that get an error at once also retry at once.
@@ -204,10 +205,8 @@ impl Pool {
                     // The budget allows one retry in ten calls, and a load balancer may send one in three to a dead
                     // member. The gateway's own calls are few, and many clients depend on each.
                     bad_gateways += 1;
-                    let is_affordable = || match is_own_call() {
-                        true => bad_gateways < BAD_GATEWAYS_MAX,
-                        false => pool.retry_budget.spend(),
-                    };
+                    let is_affordable =
+                        || bad_gateways < BAD_GATEWAYS_MAX && (is_own_call() || pool.retry_budget.spend());
                     // A repeated login only leaves an unused token behind.
                     let is_repeatable = method.effect != Effect::Mutation || method.rpc == Rpc::Authenticate;
                     if !is_repeatable || !upload.rewind() || !is_affordable() {

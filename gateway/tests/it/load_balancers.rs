@@ -197,7 +197,12 @@ async fn only_the_gateways_own_reads_are_retried_beyond_the_budget() {
     }
     let answer = call(&setup.gateway.api(), request(RANGE, "r")).await;
     assert_eq!(answer.status(), (14, "unexpected HTTP status code 502 Bad Gateway".into()));
-    assert!(setup.calls_received() < 120, "{}", setup.calls_received());
+    assert_eq!(setup.calls_received(), 100 + 6);
+    // The next calls use up the budget.
+    for _ in 0..5 {
+        call(&setup.gateway.api(), request(RANGE, "r")).await;
+    }
+    assert!(setup.calls_received() < 100 + 25, "{}", setup.calls_received());
 }
 
 #[tokio::test(start_paused = true)]

@@ -60,7 +60,7 @@ pub(crate) fn is_record(key: &[u8]) -> bool {
     key.starts_with(RECORDS)
 }
 
-/// How long a decision blocks its thread while apply has the keyspace.
+/// How long a decision blocks its thread for the keyspace, and then pauses.
 const KEYSPACE_WAIT_MAX: Duration = Duration::from_millis(5);
 /// The number of changes after which requests that wait for the usage get their turn.
 const CHANGES_PER_LOCK: usize = 1024;
@@ -75,6 +75,8 @@ pub(crate) struct Quotas {
     outdated: AtomicBool,
     /// Set if the last attempt to lock the keyspace for a decision has failed.
     is_keyspace_busy: AtomicBool,
+    /// Held by the request that keeps trying meanwhile.
+    busy_turn: tokio::sync::Mutex<()>,
     /// To avoid a deadlock, lock the keyspace before this.
     state: Mutex<QuotaState>,
     /// Notified when a pending write is done.
@@ -95,8 +97,16 @@ struct QuotaState {
 impl Quotas {
     /// Reads the quotas from the keyspace, and counts the usage.
     pub(crate) fn new(keyspace: Arc<Mutex<Keyspace>>) -> Quotas {
-        let (any, outdated, is_keyspace_busy) = Default::default();
-        let quotas = Quotas { keyspace, any, outdated, is_keyspace_busy, state: Mutex::default(), done: Notify::new() };
+        let (any, outdated, is_keyspace_busy, busy_turn) = Default::default();
+        let quotas = Quotas {
+            keyspace,
+            any,
+            outdated,
+            is_keyspace_busy,
+            busy_turn,
+            state: Mutex::default(),
+            done: Notify::new(),
+        };
         quotas.reload(&quotas.keyspace.lock());
         quotas
     }
@@ -211,14 +221,25 @@ impl Quotas {
     /// Decides about a request in a term. An admitted request counts as pending until [`Quotas::done`]. If this member
     /// does not know all pending writes of the term yet, the request must wait.
     ///
-    /// Returns `None` while apply is busy with a long entry. The calling thread serves other clients, so it cannot wait.
-    fn admit(&self, id: u64, term: u64, request: &InternalRaftRequest) -> Option<Result<(), QuotaDenial>> {
-        let was_busy = self.is_keyspace_busy.load(Ordering::Relaxed);
-        let keyspace = self.keyspace.try_lock_for(if was_busy { Duration::ZERO } else { KEYSPACE_WAIT_MAX });
-        if keyspace.is_none() != was_busy {
-            self.is_keyspace_busy.store(!was_busy, Ordering::Relaxed);
+    /// The keyspace may be locked for seconds, for example by a large deletion. Only one request then keeps trying, so
+    /// that the threads stay free for other clients.
+    async fn admit(&self, id: u64, term: u64, request: &InternalRaftRequest) -> Result<(), QuotaDenial> {
+        let mut turn = None;
+        loop {
+            if turn.is_none() && self.is_keyspace_busy.load(Ordering::Relaxed) {
+                turn = Some(self.busy_turn.lock().await);
+            }
+            let decision = self.try_admit(id, term, request);
+            self.is_keyspace_busy.store(decision.is_none(), Ordering::Relaxed);
+            match decision {
+                Some(decision) => return decision,
+                None => tokio::time::sleep(KEYSPACE_WAIT_MAX).await,
+            }
         }
-        let keyspace = keyspace?;
+    }
+
+    fn try_admit(&self, id: u64, term: u64, request: &InternalRaftRequest) -> Option<Result<(), QuotaDenial>> {
+        let keyspace = self.keyspace.try_lock_for(KEYSPACE_WAIT_MAX)?;
         let view = StoredObjects(keyspace.snapshot());
         let writes = writes_of(request, &view);
         let mut state = self.state.lock();
@@ -312,17 +333,21 @@ fn put_keys(request: &InternalRaftRequest) -> impl Iterator<Item = &[u8]> {
 
 #[cfg(test)]
 mod tests {
+    use futures::FutureExt as _;
+
     use super::*;
 
-    #[test]
-    fn a_decision_does_not_wait_for_a_long_entry() {
+    #[tokio::test]
+    async fn decisions_wait_for_a_locked_keyspace_without_blocking_their_thread() {
         let keyspace = Arc::new(Mutex::new(Keyspace::new()));
         let (quotas, request) = (Quotas::new(keyspace.clone()), InternalRaftRequest::default());
         quotas.settle(1);
-        let applying = keyspace.lock();
-        assert!(quotas.admit(1, 1, &request).is_none());
-        assert!(quotas.admit(2, 1, &request).is_none());
-        drop(applying);
-        assert!(matches!(quotas.admit(1, 1, &request), Some(Ok(()))));
+        let mut decisions = Box::pin(futures::future::join_all((0..20).map(|id| quotas.admit(id, 1, &request))));
+        {
+            let _applying = keyspace.lock();
+            assert!((&mut decisions).now_or_never().is_none());
+        }
+        assert!(quotas.busy_turn.try_lock().is_err(), "one request tries for all");
+        assert!(decisions.await.iter().all(Result::is_ok));
     }
 }

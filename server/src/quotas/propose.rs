@@ -24,8 +24,6 @@ const REFUSED: [StatusCode; 3] =
 
 /// How long a leader that did not know [`PROPOSE`] is not asked again. The response may have been that of a proxy.
 const ETCD_LEADER_VALID_FOR: Duration = Duration::from_secs(2);
-/// The pause between two attempts to decide while apply is busy.
-const BUSY_PAUSE: Duration = Duration::from_millis(10);
 
 /// The leader's decision about a proposal from another member.
 pub(crate) enum ForwardedProposal {
@@ -107,13 +105,8 @@ impl Member {
                 }
                 continue;
             }
-            let Some(decision) = quotas.admit(id, status.term, request) else {
-                tokio::time::timeout_at(deadline.at().into(), tokio::time::sleep(BUSY_PAUSE))
-                    .await
-                    .map_err(|_| deadline.passed())?;
-                continue;
-            };
-            match decision {
+            let decision = tokio::time::timeout_at(deadline.at().into(), quotas.admit(id, status.term, request)).await;
+            match decision.map_err(|_| deadline.passed())? {
                 Ok(()) => return Ok(Some(status.term)),
                 Err(QuotaDenial::Wait) => {
                     tokio::time::timeout_at(deadline.at().into(), done).await.map_err(|_| deadline.passed())?;

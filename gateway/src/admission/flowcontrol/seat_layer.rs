@@ -90,8 +90,8 @@ impl<S> SeatLayer<S> {
         SeatLayer { inner, admission, outages, responds_immediately: AtomicBool::new(false) }
     }
 
-    /// Returns true if memory is reserved for the response before the request is sent. A member in this process reserves
-    /// it itself.
+    /// Returns true if memory is reserved for the response before the request is sent. A member in this process makes
+    /// its own reservation.
     fn reserves_memory(&self, admitted: &AdmittedRequest) -> bool {
         admitted.rpc.work() == Work::Read
             && response_memory(admitted) > SMALL
