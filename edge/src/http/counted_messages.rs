@@ -1,7 +1,7 @@
 //! Reserves memory for the messages of a forwarded stream before they are assembled.
 //!
-//! A gRPC client gets such a message piece by piece. JSON needs all of it at once, and keeps it until the client has read
-//! the line.
+//! A gRPC client gets such a message piece by piece. JSON needs all of it at once, and keeps it until the client has
+//! read the line.
 
 use std::task::{Context, Poll, ready};
 

@@ -143,8 +143,8 @@ impl Tree {
         };
     }
 
-    /// The number of keys in a range that a reader at `at` sees. It reads the leaves at the ends of the range, and those
-    /// in which a key was created or deleted after `at`.
+    /// The number of keys in a range that a reader at `at` sees. It reads the leaves at the ends of the range, and
+    /// those in which a key was created or deleted after `at`.
     pub(crate) fn count(&self, range: &KeyRange, at: i64) -> usize {
         if let KeyRange::Key(key) = range {
             return usize::from(self.get(key, at).is_some());

@@ -185,7 +185,7 @@ impl Lessor {
             .map(|key| &key[..])
     }
 
-    /// Updates a shared table after the changes of a txn. Others get the lock in between, because there may be millions.
+    /// Updates a shared table after a txn. Others get the lock in between, because it may have millions of changes.
     pub fn observe_all(shared: &Mutex<Lessor>, changes: &[Change]) {
         for changes in changes.chunks(CHANGES_PER_LOCK) {
             if changes.iter().any(|change| leases_of(change) != (0, 0)) {
