@@ -46,6 +46,9 @@ use forebay_edge::{
 /// events. A small value lets the other streams of the connection send sooner.
 const FRAME_BYTES: usize = 32 << 10;
 
+/// Each progress request visits all watchers of its stream. After this number, other tasks run before the next request.
+const VISITED_WATCHERS_MAX: usize = 16 << 10;
+
 /// After a pause of this length, a stream reads some history even if its client is still over its limit.
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 /// How long a stream with feeds waits for memory. The feeds may hold that memory, and free it only if the stream goes
@@ -85,6 +88,12 @@ pub trait WatchSource: Send + Sync + 'static {
 
     /// Reports that the client has cancelled a watcher.
     fn canceled(&self, _id: i64) {}
+
+    /// Returns true while the stream must do nothing, because its `ended` future still has to decide. That future wakes
+    /// the stream.
+    fn is_paused(&self) -> bool {
+        false
+    }
 
     /// Decides whether a long message of this size may be written. An error cancels its watcher.
     fn check_memory(&self, _bytes: usize) -> Result<(), ValueError> {
@@ -206,6 +215,7 @@ impl WatchBody {
     /// Handles the client's requests that have arrived. An error ends the stream.
     fn read_requests(&mut self, cx: &mut Context<'_>) -> Result<(), Status> {
         let Some(stream) = &mut self.stream else { return Ok(()) };
+        let mut visited = 0;
         loop {
             match &mut self.pending_request {
                 Some(PendingRequest::Create(request, admission)) => {
@@ -228,6 +238,10 @@ impl WatchBody {
                 // The body is polled again after the waiting responses were sent.
                 return Ok(());
             }
+            if visited >= VISITED_WATCHERS_MAX {
+                cx.waker().wake_by_ref();
+                return Ok(());
+            }
             match requests.poll_next(cx)? {
                 Poll::Pending => return Ok(()),
                 // The client has half-closed the stream. Its watches continue.
@@ -241,10 +255,13 @@ impl WatchBody {
                         stream.cancel(cancel.watch_id);
                         self.source.canceled(cancel.watch_id);
                     }
-                    Some(RequestUnion::ProgressRequest(_)) => match self.source.wait_until_current() {
-                        None => stream.request_progress(),
-                        Some(fresh) => self.pending_request = Some(PendingRequest::Progress(fresh)),
-                    },
+                    Some(RequestUnion::ProgressRequest(_)) => {
+                        visited += stream.watchers();
+                        match self.source.wait_until_current() {
+                            None => stream.request_progress(),
+                            Some(fresh) => self.pending_request = Some(PendingRequest::Progress(fresh)),
+                        }
+                    }
                     None => {}
                 },
             }
@@ -255,6 +272,9 @@ impl WatchBody {
         self.waker.register(cx.waker());
         if let Poll::Ready(status) = self.ended.poll_unpin(cx) {
             return Poll::Ready(Err(status));
+        }
+        if self.source.is_paused() {
+            return Poll::Pending;
         }
         self.read_requests(cx)?;
         let ticked = self.progress.poll_tick(cx).is_ready();
@@ -281,7 +301,7 @@ impl WatchBody {
                 };
                 stream.feed(feed_id, fed);
             }
-            // The permit is only for the message of this poll. There is none if its values could not be loaded.
+            // The permit is only for the next message. There is none if its values could not be loaded.
             let permit = std::mem::take(&mut self.long_message_permit);
             let polled = stream.poll(&self.source.header(), &mut self.out, FRAME_BYTES);
             if let revision @ 1.. = stream.awaited_revision() {
@@ -326,13 +346,14 @@ impl WatchBody {
                         "etcdserver: the store was reset; watches must start again",
                     )));
                 }
-                // The feed's item may have had no event for the client. Then the loop continues and requests the next
-                // item.
-                _ if stream.has_feed_commands() => {}
                 StreamPoll::Yield => {
+                    self.long_message_permit = permit;
                     cx.waker().wake_by_ref();
                     return Poll::Pending;
                 }
+                // The feed's item may have had no event for the client. Then the loop continues and requests the next
+                // item.
+                StreamPoll::Idle if stream.has_feed_commands() => {}
                 StreamPoll::Idle => return Poll::Pending,
             }
         }

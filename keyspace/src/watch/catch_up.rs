@@ -1,12 +1,12 @@
 //! Reads the history for an unsynced watcher, in slices of limited size that always end at a revision boundary.
 
-use std::sync::Arc;
+use std::{ops::Range, sync::Arc};
 
 use super::{
     encode::Event,
+    event_queue::{EventFilter, SHARED_CHANGES_MIN, SharedEvents},
     history::History,
     interval::Span,
-    outbox::{event_of, is_watched},
 };
 use crate::batch::Batch;
 
@@ -35,6 +35,7 @@ pub(super) enum HistoryRead {
 }
 
 /// The part of the history that one watcher has read.
+#[derive(Default)]
 pub(super) struct HistorySlice {
     /// The revision at which the next read continues.
     pub(super) next: i64,
@@ -43,18 +44,38 @@ pub(super) struct HistorySlice {
     batches: Vec<Arc<Batch>>,
     /// The index of the batch and of the change in it, for each event that the watcher gets.
     watched: Vec<(u32, u32)>,
-    compacted: i64,
+    /// The events after these, if they are many: the index of their batch, and a range of its changes.
+    shared: Option<(usize, Range<usize>)>,
+    /// The length of the records of all events.
+    record_bytes: usize,
+    pub(super) compacted: i64,
 }
 
 impl HistorySlice {
     /// The approximate length of the events.
-    pub(super) fn bytes(&self, prev_kv: bool) -> usize {
-        self.events(prev_kv).map(|event| event.len()).sum()
+    pub(super) fn bytes(&self, filter: EventFilter<&Span>) -> usize {
+        if self.shared.is_some() { self.record_bytes } else { self.events(filter).map(|event| event.len()).sum() }
     }
 
-    pub(super) fn events(&self, prev_kv: bool) -> impl Iterator<Item = Event<'_>> + Clone {
-        let prev_since = prev_kv.then_some(self.compacted);
-        self.watched.iter().map(move |&(batch, at)| event_of(&self.batches[batch as usize], at as usize, prev_since))
+    /// The events before those of [`HistorySlice::shared`].
+    pub(super) fn events(&self, filter: EventFilter<&Span>) -> impl Iterator<Item = Event<'_>> + Clone {
+        self.watched.iter().map(move |&(batch, at)| filter.event(&self.batches[batch as usize], at as usize))
+    }
+
+    /// The events in the last batch, if they are many.
+    pub(super) fn shared(&self, filter: EventFilter<&Span>) -> Option<SharedEvents> {
+        self.shared.clone().map(|(batch, range)| filter.share(&self.batches[batch], range))
+    }
+
+    /// Moves the events in the last batch out of `watched`, if they are many. Only the last revision of a slice has no
+    /// limit.
+    fn share_last_batch(&mut self) {
+        let Some(&(batch, last)) = self.watched.last() else { return };
+        let first = self.watched.partition_point(|(other, _)| *other < batch);
+        if self.watched.len() - first >= SHARED_CHANGES_MIN {
+            self.shared = Some((batch as usize, self.watched[first].1 as usize..last as usize + 1));
+            self.watched.truncate(first);
+        }
     }
 }
 
@@ -95,14 +116,14 @@ pub(super) fn read(
     }
     // Other reads wait while a slice is loaded.
     let bytes_max = bytes_max.min(history.cold_values().map_or_else(|| history.slice_bytes_max(), |_| PACED_BYTES_MAX));
-    let mut slice = HistorySlice { next: next.max(current + 1), changes: 0, batches, watched: Vec::new(), compacted };
-    let (mut last, mut revisions, mut bytes) = (0, 0, 0);
+    let mut slice = HistorySlice { next: next.max(current + 1), batches, compacted, ..HistorySlice::default() };
+    let (filter, mut last, mut revisions) = (EventFilter { span, wants, prev_since: None }, 0, 0);
     'slice: for (batch, number) in slice.batches.iter().zip(0..) {
         let from = batch.changes.len() - batch.since(next).len();
         for (at, change) in batch.changes.iter().enumerate().skip(from) {
             let revision = change.version.mod_revision();
             if revision != last {
-                if revisions == SLICE_REVISIONS_MAX || bytes >= bytes_max || revision > current {
+                if revisions == SLICE_REVISIONS_MAX || slice.record_bytes >= bytes_max || revision > current {
                     break 'slice;
                 }
                 revisions += 1;
@@ -110,11 +131,12 @@ pub(super) fn read(
                 last = revision;
             }
             slice.changes += 1;
-            if is_watched(batch, at, span, wants) {
+            if filter.is_watched(batch, at) {
                 slice.watched.push((number, at as u32));
-                bytes += change.event_len(prev_kv);
+                slice.record_bytes += change.event_len(prev_kv);
             }
         }
     }
+    slice.share_last_batch();
     HistoryRead::Slice(slice)
 }

@@ -10,11 +10,13 @@
 
 mod catch_up;
 mod encode;
+mod event_queue;
 mod feed;
 mod held_progress;
 mod history;
 mod hub;
 mod interval;
+mod long_response;
 mod mailbox;
 mod outbox;
 mod slab;

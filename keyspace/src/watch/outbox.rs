@@ -1,19 +1,14 @@
-//! Writes the messages of a stream: replies without events, responses with events, and long responses in pieces.
-
-use std::collections::VecDeque;
-use std::ops::Range;
+//! Writes the messages of a stream: replies without events, responses with events, and long responses.
 
 use bytes::BytesMut;
 
 use super::{
-    encode::{Event, FRAME_HEAD, HeaderBase, MessageFrame, ResponseHead},
+    encode::{Event, HeaderBase, MessageFrame, ResponseHead},
+    event_queue::{EventQueue, SharedEvents},
     feed::FeedId,
-    hub::kind_of,
-    interval::Span,
+    long_response::{LongResponse, LongStep},
     stream::NO_WATCHER,
-    values::OwnedEvent,
 };
-use crate::batch::Batch;
 
 /// A message about a watcher that carries no events.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -61,6 +56,8 @@ pub(super) struct PendingResponse {
     /// The approximate size of its events.
     pub(super) bytes: usize,
     pub(super) origin: EventSource,
+    /// Its last events, if they are many.
+    pub(super) shared: Option<SharedEvents>,
 }
 
 /// The source of a response's events.
@@ -74,16 +71,7 @@ pub(super) enum EventSource {
 
 /// A response larger than this is written only after the caller has reserved memory for it. So is one with cold values,
 /// which are loaded only then: streams that wait for memory must not hold any.
-const LONG: usize = 16 << 10;
-
-/// The result of [`Outbox::continue_long`].
-pub(super) enum ContinueOutcome {
-    /// There is no long response.
-    Nothing,
-    Wrote,
-    /// The caller must first reserve this number of bytes.
-    NeedsMemory(usize),
-}
+pub(super) const LONG: usize = 16 << 10;
 
 /// The writing side of a stream.
 ///
@@ -94,48 +82,9 @@ pub(super) struct Outbox {
     /// A response of at least this size is split for a watcher that wants fragments.
     fragment_bytes: usize,
     /// Boxed, because few streams ever have one.
-    long: Option<Box<LongResponse>>,
+    long: Option<Box<(LongResponse, EventSource)>>,
     messages: usize,
     events: usize,
-}
-
-/// The unwritten rest of a long response. It holds its own references to the versions, because its watcher may be
-/// cancelled before it is written. The cancellation is sent after the response.
-struct LongResponse {
-    id: i64,
-    revision: i64,
-    /// The size at which a piece ends.
-    piece_bytes: usize,
-    /// The most events in a piece, if the watcher accepts fragments.
-    piece_events: Option<usize>,
-    events: VecDeque<OwnedEvent>,
-    /// The number of events in the piece for which memory was last requested.
-    requested: usize,
-    /// True if memory is reserved for that piece, and its values are loaded.
-    is_allowed: bool,
-    origin: EventSource,
-    /// True after the first piece.
-    has_begun: bool,
-}
-
-impl LongResponse {
-    /// The number of events in the next piece, and the length of the piece.
-    fn next(&self, base: &HeaderBase) -> (usize, usize) {
-        // Counted as in etcd: the head of a piece that is not the last one, plus events while the sum stays below the
-        // limit.
-        let mut size =
-            ResponseHead { watch_id: self.id, revision: self.revision, fragment: true, ..ResponseHead::default() }
-                .len(base);
-        let mut count = 0;
-        for event in self.events.iter().take(self.piece_events.unwrap_or(usize::MAX)) {
-            let larger = size + event.borrowed().len();
-            if count > 0 && larger >= self.piece_bytes {
-                break;
-            }
-            (size, count) = (larger, count + 1);
-        }
-        (count, size)
-    }
 }
 
 impl Outbox {
@@ -151,9 +100,9 @@ impl Outbox {
     /// Drops the long response. Returns the ID of its watcher, and the revision from which the history can deliver the
     /// response again, if nothing of it was written.
     pub(super) fn drop_long(&mut self) -> Option<(i64, Option<i64>)> {
-        self.long.take().map(|long| match long.origin {
-            EventSource::History(from) if !long.has_begun => (long.id, Some(from)),
-            _ => (long.id, None),
+        self.long.take().map(|long| match *long {
+            (long, EventSource::History(from)) if !long.has_begun => (long.id, Some(from)),
+            (long, _) => (long.id, None),
         })
     }
 
@@ -208,23 +157,22 @@ impl Outbox {
     /// false if there are no events; then nothing is sent.
     pub(super) fn respond<'a>(
         &mut self,
-        due: &PendingResponse,
+        due: PendingResponse,
         events: impl Iterator<Item = Event<'a>> + Clone,
         base: &HeaderBase,
         out: &mut BytesMut,
     ) -> bool {
-        let PendingResponse { to, revision, bytes, origin } = due;
-        let revision = (*revision).max(self.revision);
-        let head = ResponseHead { watch_id: to.id, revision, ..ResponseHead::default() };
-        if *bytes > LONG {
-            return self.keep(&head, to.fragment, *origin, events, base);
+        let revision = due.revision.max(self.revision);
+        let head = ResponseHead { watch_id: due.to.id, revision, ..ResponseHead::default() };
+        if due.bytes > LONG || due.shared.is_some() {
+            return self.keep(&head, due, events, base);
         }
         let frame = MessageFrame::begin(&head, base, out);
         let mut count = 0;
         for event in events.clone() {
             if event.is_cold() {
                 frame.take_back(out);
-                return self.keep(&head, to.fragment, *origin, events, base);
+                return self.keep(&head, due, events, base);
             }
             event.write(out);
             count += 1;
@@ -243,31 +191,15 @@ impl Outbox {
     fn keep<'a>(
         &mut self,
         head: &ResponseHead<'_>,
-        fragment: bool,
-        origin: EventSource,
-        events: impl Iterator<Item = Event<'a>> + Clone,
+        due: PendingResponse,
+        events: impl Iterator<Item = Event<'a>>,
         base: &HeaderBase,
     ) -> bool {
-        let len = head.len(base) + events.clone().map(|event| event.len()).sum::<usize>();
-        let events: VecDeque<_> = events.map(|event| OwnedEvent::of(&event)).collect();
-        if events.is_empty() {
-            return false;
-        }
+        let (events, fragment_bytes) =
+            (EventQueue::new(events, due.shared), due.to.fragment.then_some(self.fragment_bytes));
+        let Some(long) = LongResponse::new(head, events, fragment_bytes, base) else { return false };
         self.revision = head.revision;
-        let is_split = fragment && events.len() > 1 && len >= self.fragment_bytes;
-        let piece_bytes = if is_split { self.fragment_bytes } else { usize::MAX };
-        let long = LongResponse {
-            id: head.watch_id,
-            revision: head.revision,
-            piece_bytes,
-            piece_events: fragment.then_some(usize::MAX),
-            events,
-            requested: 0,
-            is_allowed: false,
-            origin,
-            has_begun: false,
-        };
-        self.long = Some(Box::new(long));
+        self.long = Some(Box::new((long, due.origin)));
         true
     }
 
@@ -278,103 +210,34 @@ impl Outbox {
 
     /// The feed that delivered the current long response.
     pub(super) fn long_message_feed(&self) -> Option<FeedId> {
-        match self.long.as_ref()?.origin {
+        match self.long.as_ref()?.1 {
             EventSource::Feed(feed_id) => Some(feed_id),
             EventSource::Hub | EventSource::History(_) => None,
         }
     }
 
-    /// Records that memory is reserved for the next piece of the long response. If the piece has cold values, returns
-    /// its events, and the piece waits for [`Outbox::set_loaded`].
-    pub(super) fn allow_long(&mut self) -> Option<Vec<OwnedEvent>> {
-        let long = self.long.as_mut()?;
-        let piece = long.events.range(..long.requested);
-        long.is_allowed = !piece.clone().any(|event| event.borrowed().is_cold());
-        (!long.is_allowed).then(|| piece.cloned().collect())
+    /// The long response that is not completely written.
+    pub(super) fn long_mut(&mut self) -> Option<&mut LongResponse> {
+        self.long.as_mut().map(|long| &mut long.0)
     }
 
-    /// Halves the next pieces of the long response. Returns false if the piece cannot be divided.
-    pub(super) fn halve_pieces(&mut self) -> bool {
-        let Some(long) = self.long.as_mut().filter(|long| long.requested > 1) else { return false };
-        long.piece_events = long.piece_events.map(|_| long.requested / 2);
-        long.piece_events.is_some()
-    }
-
-    /// Takes back the events of [`Outbox::allow_long`], with their values.
-    pub(super) fn set_loaded(&mut self, loaded: Vec<OwnedEvent>) {
-        let Some(long) = &mut self.long else { return };
-        (long.requested, long.is_allowed) = (loaded.len(), true);
-        long.events.iter_mut().zip(loaded).for_each(|(event, loaded)| *event = loaded);
-    }
-
-    /// Writes the next piece of the long response, if there is one. No other message may be written between the pieces,
-    /// because etcd's client joins them without checking the watch ID.
-    pub(super) fn continue_long(&mut self, base: &HeaderBase, out: &mut BytesMut) -> ContinueOutcome {
-        let Some(long) = &mut self.long else { return ContinueOutcome::Nothing };
-        let (count, size) = long.next(base);
-        if !std::mem::take(&mut long.is_allowed) {
-            long.requested = count;
-            // Loaded values are in memory beside their message.
-            let cold_len: usize = long.events.range(..count).map(|event| event.borrowed().cold_len()).sum();
-            return ContinueOutcome::NeedsMemory(size + cold_len);
+    /// Works on the long response, if there is one. No other message may be written between its pieces, because etcd's
+    /// client joins them without checking the watch ID.
+    pub(super) fn continue_long(
+        &mut self,
+        base: &HeaderBase,
+        out: &mut BytesMut,
+        budget: &mut usize,
+    ) -> Option<LongStep> {
+        let long = self.long_mut()?;
+        let step = long.step(base, out, budget);
+        if let LongStep::Wrote(events) = step {
+            if long.is_done() {
+                self.long = None;
+            }
+            self.messages += 1;
+            self.events += events;
         }
-        // More events may fit by now, because a load leaves compacted values out. But they are not loaded.
-        let count = std::mem::take(&mut long.requested);
-        long.has_begun = true;
-        let fragment = count < long.events.len();
-        let head = ResponseHead { watch_id: long.id, revision: long.revision, fragment, ..ResponseHead::default() };
-        out.reserve(size + FRAME_HEAD);
-        let frame = MessageFrame::begin(&head, base, out);
-        for event in long.events.drain(..count) {
-            event.borrowed().write(out);
-        }
-        frame.finish(out);
-        self.messages += 1;
-        self.events += count;
-        if !fragment {
-            self.long = None;
-        }
-        ContinueOutcome::Wrote
+        Some(step)
     }
-}
-
-/// The events for one watcher among some changes of a batch. `prev_since` is the compacted revision if the watcher
-/// wants `prev_kv`.
-pub(super) fn events_of<'a>(
-    batch: &'a Batch,
-    range: Range<usize>,
-    span: &Span,
-    wants: u8,
-    prev_since: Option<i64>,
-) -> impl Iterator<Item = Event<'a>> + Clone {
-    let watched = move |at: &usize| is_watched(batch, *at, span, wants);
-    range.filter(watched).map(move |at| event_of(batch, at, prev_since))
-}
-
-pub(super) fn is_watched(batch: &Batch, at: usize, span: &Span, wants: u8) -> bool {
-    let change = &batch.changes[at];
-    kind_of(&change.version) & wants != 0 && span.contains(change.version.key())
-}
-
-pub(super) fn event_of(batch: &Batch, at: usize, prev_since: Option<i64>) -> Event<'_> {
-    let version = &batch.changes[at].version;
-    let prev = prev_since.and_then(|compacted| prev_index(batch, at, compacted));
-    Event { version, prev: prev.and_then(|at| batch.changes[at].prev.as_ref()) }
-}
-
-/// The index of the change whose `prev` is the version that a read at `mod_revision - 1` would find. There is none if
-/// that revision is compacted, or if the event creates the key.
-fn prev_index(batch: &Batch, at: usize, compacted: i64) -> Option<usize> {
-    let change = &batch.changes[at];
-    let main = change.version.mod_revision();
-    if main <= compacted || change.version.create_revision() == main {
-        return None;
-    }
-    if change.prev.as_ref()?.mod_revision() < main {
-        return Some(at);
-    }
-    // The key has changed before in the same revision. The first of these changes has replaced the version we need.
-    let start = batch.changes.len() - batch.since(main).len();
-    let first = batch.since(main).iter().position(|other| other.version.key() == change.version.key());
-    first.map(|first| start + first)
 }

@@ -24,8 +24,9 @@ use super::{
     encode::HeaderBase,
     feed::{FeedCommand, FeedId, FeedItem, Feeds},
     hub::{Hub, RequestedStart, SharedHub, kind},
+    long_response::LongStep,
     mailbox::{Mailbox, MailboxItem, ProgressScope, Waker, deliveries, purge},
-    outbox::{ContinueOutcome, Outbox, WatcherOptions, WatcherReply},
+    outbox::{Outbox, WatcherOptions, WatcherReply},
     slab::Slab,
 };
 
@@ -40,8 +41,8 @@ const UNSENT_REPLIES_MAX: usize = 64;
 /// once, and their items are skipped until then.
 const PURGED_PER_CANCEL: usize = 256;
 
-/// One call of [`WatchStream::poll`] stops reading the history after this number of changes. So watchers that are far
-/// behind and find no events do not occupy the thread for long.
+/// One call of [`WatchStream::poll`] stops after this number of changes in the history or in a long response, or of
+/// watchers that are checked for progress notices. So a stream does not occupy the thread for long.
 const POLL_CHANGES_MAX: usize = 16 * 1024;
 
 /// The result of [`WatchStream::poll`].
@@ -57,7 +58,8 @@ pub enum StreamPoll {
     /// The next message is long or has cold values, and needs this many bytes. Reserve memory, then see
     /// [`WatchStream::allow_long`].
     Long(usize),
-    /// Nothing was written yet, but there is more history to read. Let other tasks run, then poll again.
+    /// Nothing was written yet, but there is more to do. Let other tasks run, then poll again. The memory that was
+    /// reserved for a long message stays in use.
     Yield,
     /// There is nothing to write. The waker will be called when there is.
     Idle,
@@ -354,10 +356,10 @@ impl WatchStream {
             if out.len() >= limit || budget == 0 {
                 break StreamPoll::Yield;
             }
-            match self.outbox.continue_long(base, out) {
-                ContinueOutcome::Wrote => continue,
-                ContinueOutcome::NeedsMemory(bytes) => break StreamPoll::Long(bytes),
-                ContinueOutcome::Nothing => {}
+            match self.outbox.continue_long(base, out, &mut budget) {
+                Some(LongStep::Wrote(_) | LongStep::Unfinished) => continue,
+                Some(LongStep::NeedsMemory(bytes)) => break StreamPoll::Long(bytes),
+                None => {}
             }
             self.note_purge();
             if let Some(reply) = self.replies.pop_front() {
@@ -370,7 +372,11 @@ impl WatchStream {
                         handled += 1;
                         self.write_changes(&item, base, out);
                     }
-                    MailboxItem::Progress { scope, revision } => self.write_progress(scope, revision, base, out),
+                    MailboxItem::Progress { scope, revision } => {
+                        let visited = if scope == ProgressScope::Stream { self.watchers.len() } else { 0 };
+                        budget = budget.saturating_sub(visited);
+                        self.write_progress(scope, revision, base, out);
+                    }
                 }
             } else if let Some((feed_id, fed)) = self.feeds.as_mut().and_then(|feeds| feeds.next_fed()) {
                 self.write_fed(feed_id, fed, base, out);

@@ -403,3 +403,20 @@ async fn the_history_limiter_delays_past_events_but_not_new_ones() {
     assert_eq!(client.next().await, "1@11/0 a@10");
     assert!(matches!(told.lock()[..], [0, 0, read] if read > 0), "{told:?}");
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_message_that_is_written_in_steps_keeps_its_memory() {
+    let (mut mirror, source) = (mirror(), Arc::new(ScriptedSource::default()));
+    let memory = RequestMemory::with_budget(8 << 20);
+    let mut client = Client::with(&mirror, &source, memory.clone());
+    let create = WatchCreateRequest { key: "k".into(), range_end: "l".into(), ..Default::default() };
+    client.ask(RequestUnion::CreateRequest(create)).await;
+    assert_eq!(client.next().await, "0@9/0 created");
+    let events: Vec<_> = (0..40_000).map(|number| put(format!("k{number}").leak(), 10, 1, 10)).collect();
+    mirror.apply(&events).unwrap();
+    let message = client.body.frame().await.unwrap().unwrap().into_data().unwrap();
+    assert_eq!(WatchResponse::decode(&message[grpc::PREFIX..]).unwrap().events, events);
+    assert!(memory.taken() >= message.len());
+    drop(message);
+    assert_eq!(memory.taken(), 0);
+}

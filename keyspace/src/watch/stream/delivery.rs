@@ -11,9 +11,10 @@ use super::{
 use crate::watch::{
     catch_up::{HistoryRead, bytes_max, read},
     encode::{Event, HeaderBase},
+    event_queue::SHARED_CHANGES_MIN,
     feed::{FeedId, FeedItem},
     mailbox::{LaggingWatcher, MailboxItem, ProgressScope},
-    outbox::{EventSource, PendingResponse, WatcherReply, events_of},
+    outbox::{EventSource, LONG, PendingResponse, WatcherReply},
 };
 
 /// Maximum capacity of the queue that an idle stream keeps.
@@ -53,12 +54,13 @@ impl WatchStream {
         let Some(watcher) = self.watchers.get_mut(*handle).filter(|watcher| watcher.sync != SyncState::Ended) else {
             return;
         };
-        let prev_since = watcher.target.prev_kv.then(|| self.shared.history.compacted());
-        let range = *start as usize..*end as usize;
+        let filter = watcher.filter(|| self.shared.history.compacted());
+        let (mut range, bytes) = (*start as usize..*end as usize, *bytes as usize);
         let revision = batch.changes[range.end - 1].version.mod_revision();
-        let events = events_of(batch, range, &watcher.span, watcher.wants, prev_since);
-        let due = PendingResponse { to: watcher.target, revision, bytes: *bytes as usize, origin: EventSource::Hub };
-        if self.outbox.respond(&due, events, base, out) {
+        let is_shared = range.len() >= SHARED_CHANGES_MIN && bytes > LONG;
+        let shared = is_shared.then(|| filter.share(batch, std::mem::take(&mut range)));
+        let due = PendingResponse { to: watcher.target, revision, bytes, origin: EventSource::Hub, shared };
+        if self.outbox.respond(due, filter.events(batch, range), base, out) {
             watcher.got_events();
         }
     }
@@ -172,19 +174,21 @@ impl WatchStream {
             // The slice may come from the new history that has replaced the old one.
             return 1;
         }
-        let events = slice.events(watcher.target.prev_kv);
+        let filter = watcher.filter(|| slice.compacted);
+        let bytes = slice.bytes(filter);
         let due = PendingResponse {
             to: watcher.target,
             // Some clients resume after the header's revision, so it is as low as the stream allows.
             revision: slice.next - 1,
-            bytes: slice.bytes(watcher.target.prev_kv),
+            bytes,
+            shared: slice.shared(filter),
             origin: EventSource::History(next),
         };
-        if self.outbox.respond(&due, events, base, out) {
+        if self.outbox.respond(due, slice.events(filter), base, out) {
             watcher.got_events();
         }
         if is_past {
-            self.past_bytes += due.bytes;
+            self.past_bytes += bytes;
         }
         let next = slice.next;
         if self.shared.state.lock().splice(entry, next) {
@@ -228,9 +232,9 @@ impl WatchStream {
                 let prev_kv = watcher.target.prev_kv;
                 let shown = shown.map(|(version, prev)| Event { version, prev: prev.as_ref().filter(|_| prev_kv) });
                 let bytes = shown.clone().map(|event| event.len()).sum();
-                let due =
-                    PendingResponse { to: watcher.target, revision: upto, bytes, origin: EventSource::Feed(feed_id) };
-                if self.outbox.respond(&due, shown, base, out) {
+                let origin = EventSource::Feed(feed_id);
+                let due = PendingResponse { to: watcher.target, revision: upto, bytes, origin, shared: None };
+                if self.outbox.respond(due, shown, base, out) {
                     watcher.got_events();
                 }
                 next.max(upto + 1)

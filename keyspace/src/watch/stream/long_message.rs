@@ -5,6 +5,7 @@ use crate::{
     cold::ValueError,
     watch::{
         feed::FeedId,
+        long_response::LongResponse,
         outbox::WatcherReply,
         values::{FinishedLoad, LoadFailure, PendingLoad},
     },
@@ -21,14 +22,18 @@ impl WatchStream {
     /// If the message has cold values, run the result and pass it to [`WatchStream::finish_load`] before the next poll.
     #[must_use = "a message with cold values waits for them"]
     pub fn allow_long(&mut self) -> Option<PendingLoad> {
-        let events = self.outbox.allow_long()?;
+        let events = self.outbox.long_mut()?.allow()?;
         Some(PendingLoad { shared: self.shared.clone(), epoch: self.epoch, events })
     }
 
     /// Takes the values of the long message. If they cannot be loaded, its watcher ends.
     pub fn finish_load(&mut self, load: FinishedLoad) {
         match load.0 {
-            Ok(events) => self.outbox.set_loaded(events),
+            Ok(events) => {
+                if let Some(long) = self.outbox.long_mut() {
+                    long.set_loaded(events);
+                }
+            }
             Err(LoadFailure::Value(error @ ValueError::NoMemory { .. })) => self.refuse_long(error),
             Err(failure) => self.drop_long(failure),
         }
@@ -44,7 +49,7 @@ impl WatchStream {
     /// Call it when the long message that `StreamPoll::Long` has announced is too large. A watcher that accepts
     /// fragments gets smaller ones. Any other watcher is cancelled.
     pub fn refuse_long(&mut self, error: ValueError) {
-        if !self.outbox.halve_pieces() {
+        if !self.outbox.long_mut().is_some_and(LongResponse::halve_pieces) {
             self.drop_long(LoadFailure::Value(error));
         }
     }

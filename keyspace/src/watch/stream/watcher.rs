@@ -5,6 +5,7 @@ use forebay_proto::etcdserverpb::{WatchCreateRequest, watch_create_request::Filt
 use crate::{
     record::Version,
     watch::{
+        event_queue::EventFilter,
         hub::{kind, kind_of},
         interval::Span,
         outbox::WatcherOptions,
@@ -60,6 +61,11 @@ impl SyncState {
 impl Watcher {
     pub(super) fn watches(&self, version: &Version) -> bool {
         kind_of(version) & self.wants != 0 && self.span.contains(version.key())
+    }
+
+    /// The filter for its events. `compacted` returns the compacted revision.
+    pub(super) fn filter(&self, compacted: impl FnOnce() -> i64) -> EventFilter<&Span> {
+        EventFilter { span: &self.span, wants: self.wants, prev_since: self.target.prev_kv.then(compacted) }
     }
 
     /// The request for the upstream watch of a feed.

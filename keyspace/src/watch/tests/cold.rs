@@ -109,3 +109,22 @@ fn a_watcher_that_the_window_passes_during_the_wait_gets_a_feed() {
     let Some(FeedCommand::Open(wanted)) = client.stream.take_feed_command() else { panic!("a feed is opened") };
     assert_eq!(wanted.request.start_revision, 2);
 }
+
+#[test]
+fn the_values_of_a_large_revision_are_loaded_for_each_fragment() {
+    let (mut keyspace, file, keys) = (Keyspace::new(), File::default(), super::large::keys(10_000));
+    keyspace.set_store(Arc::new(file.clone()));
+    write(&mut keyspace, None, &keys.iter().map(|key| Op::Put(key, key.repeat(20).into())).collect::<Vec<_>>());
+    for key in &keys {
+        let version = keyspace.snapshot().get(key.as_bytes(), i64::MAX).unwrap();
+        file.records.lock().insert(version.revision(), version.record().to_vec());
+    }
+    Evictor::new(keyspace.reader(), KeptValues { shorter_than: 1, of_keys: |_| false }).evict(u64::MAX, 2);
+    let mut client = Client::new(&Hub::new(Arc::new(Window(keyspace.reader(), file.clone())), 0));
+    client.watch(WatchCreateRequest { start_revision: 2, fragment: true, ..on_all() });
+    let responses = client.read();
+    assert!(responses.len() > 2, "{}", responses.len());
+    let values = responses.into_iter().flat_map(|response| response.events).map(|event| event.kv.unwrap().value);
+    assert!(values.eq(keys.iter().map(|key| key.repeat(20))));
+    assert_eq!(file.reads.load(Ordering::Relaxed), keys.len());
+}

@@ -5,6 +5,7 @@ mod create;
 mod events;
 mod feed;
 mod keyspace;
+mod large;
 pub(crate) mod model;
 mod progress;
 mod slow;
