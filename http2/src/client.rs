@@ -472,6 +472,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
 
     fn poll_all(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.ready_streams.register(cx);
+        self.wire.begin_turn();
         self.wire.poll_alive(self.streams.len() > 0, cx)?;
         loop {
             let is_written = self.wire.poll_write(cx)?.is_ready();

@@ -80,6 +80,9 @@ impl<B: Body<Data = Bytes> + Unpin> OutgoingBody<B> {
             if is_last {
                 return SendProgress::Finished;
             }
+            if wire.is_turn_over() {
+                return SendProgress::Yield;
+            }
         }
     }
 }

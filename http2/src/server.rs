@@ -251,6 +251,7 @@ where
             };
         }
         this.ready_streams.register(cx);
+        this.wire.begin_turn();
         this.wire.poll_alive(true, cx)?;
         let mut has_delayed_write = std::mem::take(&mut this.has_delayed_write);
         if has_delayed_write {

@@ -36,6 +36,9 @@ const READ_BYTES: usize = 32 << 10;
 /// as one write. Without this limit, a peer that takes data as fast as we write it would occupy the thread.
 const YIELD_BYTES: usize = 100 << 10;
 
+/// After this time, the connection also lets other tasks run. Its streams may do much work that moves few bytes.
+const TURN_MAX: Duration = Duration::from_micros(500);
+
 /// Output below this size waits briefly for more, because a system call costs as much as copying this number of bytes.
 const SMALL_WRITE: usize = 8 << 10;
 
@@ -122,6 +125,8 @@ pub(crate) struct Wire<S> {
     now: Instant,
     /// Number of bytes read and written in this turn.
     turn_bytes: usize,
+    /// The end of this turn, by the real clock.
+    turn_ends_at: std::time::Instant,
     timer: Pin<Box<Sleep>>,
     /// The time at which a keepalive ping was sent. It is cleared when anything is received.
     unanswered_ping: Option<Instant>,
@@ -156,6 +161,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
             flood_guard,
             now,
             turn_bytes: 0,
+            turn_ends_at: std::time::Instant::now(),
             timer: Box::pin(tokio::time::sleep(options.keepalive_interval)),
             unanswered_ping: None,
         };
@@ -253,9 +259,19 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
         written
     }
 
+    /// Starts the time of a turn. Call it whenever the connection is polled.
+    pub(crate) fn begin_turn(&mut self) {
+        self.turn_ends_at = std::time::Instant::now() + TURN_MAX;
+    }
+
+    /// Returns true if the time of this turn is used up. Ask only after some work, so that each turn makes progress.
+    pub(crate) fn is_turn_over(&self) -> bool {
+        std::time::Instant::now() >= self.turn_ends_at
+    }
+
     /// Returns true if other tasks should run now. Then the count for the next turn starts at 0.
     pub(crate) fn should_yield(&mut self) -> bool {
-        let should_yield = self.turn_bytes >= YIELD_BYTES || !coop::has_budget_remaining();
+        let should_yield = self.turn_bytes >= YIELD_BYTES || !coop::has_budget_remaining() || self.is_turn_over();
         if should_yield {
             self.turn_bytes = 0;
         }

@@ -38,13 +38,19 @@ where
             if self.wire.is_overfull() || matches!(self.state, ConnectionState::Failed(..)) {
                 return count > 0;
             }
-            let event = match self.wire.next() {
+            let next = self.wire.next();
+            // A handler begins with its data. A turn that ended between head and data would make it start without.
+            let has_data = matches!(next, Ok(Some(WireEvent::Data { .. })));
+            let event = match next {
                 Ok(Some(event)) => self.on_event(event),
                 Ok(None) => return count > 0,
                 Err(fault) => Err(fault),
             };
             if let Err(fault) = event {
                 self.fail(fault);
+            }
+            if has_data && self.wire.is_turn_over() {
+                break;
             }
         }
         true

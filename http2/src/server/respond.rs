@@ -154,8 +154,8 @@ where
         }
     }
 
-    /// Does the pending work of all slots that are woken now. Returns false if there were none. While the output buffer
-    /// is full, only handlers that have already started are polled.
+    /// Does the pending work of the slots that are woken now, until the turn is over. Returns false if there were none.
+    /// While the output buffer is full, only handlers that have already started are polled.
     pub(super) fn poll_ready_streams(&mut self) -> bool {
         let mut made_progress = false;
         let count = if self.wire.is_full() { self.ready_streams.woken() } else { self.ready_streams.len() };
@@ -168,6 +168,9 @@ where
             if let Some(slot) = next {
                 self.poll_stream(slot);
                 made_progress = true;
+                if self.wire.is_turn_over() {
+                    break;
+                }
             }
         }
         made_progress

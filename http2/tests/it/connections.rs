@@ -121,3 +121,55 @@ async fn a_ping_reply_that_waits_in_the_socket_prevents_the_timeout() {
         near.write_all(b"\0\0\x08\x06\x01\0\0\0\0forebay?").await.unwrap();
     }
 }
+
+/// A body that takes a millisecond for each poll, and ends after fifty. It yields or sends one byte each time.
+struct Laborious {
+    polls: usize,
+    sends: bool,
+}
+
+impl Body for Laborious {
+    type Data = Bytes;
+    type Error = Error;
+
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Error>>> {
+        std::thread::sleep(Duration::from_millis(1));
+        self.polls += 1;
+        if self.polls > 50 {
+            return Poll::Ready(None);
+        }
+        if self.sends {
+            return Poll::Ready(Some(Ok(Frame::data("x".into()))));
+        }
+        cx.waker().wake_by_ref();
+        Poll::Pending
+    }
+}
+
+#[tokio::test]
+async fn streams_that_work_without_moving_many_bytes_let_other_tasks_run() {
+    for (stream_count, sends) in [(1, false), (1, true), (4, false)] {
+        let (near, mut far) = duplex(1 << 16);
+        let sender = connect(near);
+        let call = async |_| {
+            let response = sender.send(request("/").body(Upload::whole("x".into())).unwrap()).unwrap().await;
+            response.unwrap().into_body().collect().await.unwrap();
+        };
+        let mut turns = 0;
+        let serve = async {
+            far.read_exact(&mut [0; PREFACE.len()]).await.unwrap();
+            let answer = |_| std::future::ready(Response::new(Laborious { polls: 0, sends }));
+            let mut connection = server::Connection::new(far, &[], &server_settings(), answer);
+            poll_fn(|cx| {
+                turns += 1;
+                connection.poll_unpin(cx)
+            })
+            .await
+        };
+        tokio::select! {
+            _ = futures::future::join_all((0..stream_count).map(call)) => {}
+            ended = serve => panic!("{ended:?}"),
+        }
+        assert!(turns >= stream_count * 50 / 3, "{stream_count} {sends}: {turns}");
+    }
+}
