@@ -27,13 +27,13 @@ use tonic::{
     metadata::{Ascii, MetadataValue},
 };
 
-use self::{error::LostRequest, links::Links, stubs::LimitedChannel};
 pub use self::{
-    error::{Error, is_http_not_found},
+    error::Error,
     keep_alive::KeepAlive,
     links::{Connection, Dial},
     watch::{WatchEvents, WatchMessage, WithoutLeader},
 };
+use self::{error::LostRequest, links::Links, stubs::LimitedChannel};
 
 /// Maximum number of attempts for a request.
 const ATTEMPTS: usize = 100;

@@ -25,7 +25,7 @@ use std::{ffi::OsString, os::unix::ffi::OsStringExt as _, process::ExitCode, rc:
 
 use bytes::Bytes;
 
-pub use self::client::{Connection, Dial, is_http_not_found};
+pub use self::client::{Connection, Dial};
 use self::{
     arguments::ParsedArguments,
     call::Call,

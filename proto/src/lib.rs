@@ -65,6 +65,7 @@ pub mod health {
 }
 
 mod error;
+pub mod http_error;
 pub mod json;
 pub mod methods;
 mod nesting;

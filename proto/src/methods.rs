@@ -291,6 +291,11 @@ impl Rpc {
         matches!(self, Rpc::Put | Rpc::DeleteRange | Rpc::Txn | Rpc::LeaseGrant | Rpc::LeaseRevoke)
     }
 
+    /// Returns true for a mutation that does no harm if it runs twice. A login only leaves an unused token behind.
+    pub fn is_harmless_mutation(self) -> bool {
+        self == Rpc::Authenticate
+    }
+
     /// Returns true if requests name keys. The name of a lock or an election counts as its key.
     pub fn names_keys(self) -> bool {
         self.answers_objects() || matches!(self, Rpc::Put | Rpc::Watch | Rpc::Lock | Rpc::Campaign)

@@ -2,6 +2,7 @@
 
 use std::{error::Error as _, fmt};
 
+use forebay_proto::http_error;
 use tonic::{Code, ConnectError, Status};
 
 /// The reason why a request failed.
@@ -43,6 +44,11 @@ const FOREIGN: [&str; 6] = [
     "etcdserver: context deadline exceeded",
 ];
 
+/// The beginning of Go's text for an HTTP error.
+const UNEXPECTED_HTTP: &str = "unexpected HTTP status code received from server: ";
+/// The beginning of tonic's text for a stream that ends without a status, as after a load balancer's idle timeout.
+const NO_TRAILERS: &str = "protocol error: missing grpc-status trailer";
+
 impl Error {
     /// Converts a server's error.
     pub fn answered(code: Code, text: &str) -> Error {
@@ -80,10 +86,12 @@ impl Error {
             Error::Etcd { text, .. } | Error::Status { text, .. } => text.as_str(),
             Error::Deadline { because: None } | Error::Local(_) => return None,
         };
-        if is_http_not_found(text) {
-            return Some(
-                "That port does not serve etcd's API. Is it a peer port? --endpoints takes client ports.".to_owned(),
-            );
+        if let Some(http_status) = text.strip_prefix(UNEXPECTED_HTTP) {
+            let hint = match http_status.starts_with("404") {
+                true => "That port does not serve etcd's API. Is it a peer port? --endpoints takes client ports.",
+                false => "This response does not come from etcd. If there is a load balancer, its log says why.",
+            };
+            return Some(hint.to_owned());
         }
         let next = [
             (Known::UserEmpty, "Users are on in this cluster: say who you are with --user NAME."),
@@ -130,9 +138,12 @@ fn name(code: Code) -> String {
 impl LostRequest {
     /// Distinguishes an error response from a failed connection.
     pub(super) fn new(status: &Status) -> LostRequest {
+        if status.code() == Code::Unknown && status.message().starts_with(NO_TRAILERS) {
+            return LostRequest::Broken("the stream ended without a status".to_owned());
+        }
         let mut source = status.source();
         if source.is_none() {
-            return LostRequest::Refused(size_or_answer(status));
+            return LostRequest::Refused(refusal(status));
         }
         let mut innermost = String::new();
         while let Some(error) = source {
@@ -165,8 +176,14 @@ fn deepest(mut error: &(dyn std::error::Error + 'static)) -> String {
     error.to_string()
 }
 
-/// Converts an error status. If the response was too large for this client, the text is Go's.
-fn size_or_answer(status: &Status) -> Error {
+/// Converts an error status. If tonic has made it of an HTTP error or of a response that was too large, code and text
+/// are Go's.
+fn refusal(status: &Status) -> Error {
+    if let Some(http_status) = http_error::status_in(status.message()) {
+        let reason = http::StatusCode::from_u16(http_status).ok().and_then(|status| status.canonical_reason());
+        let text = format!("{UNEXPECTED_HTTP}{http_status} ({})", reason.unwrap_or_default());
+        return Error::Status { code: http_error::code(http_status), text };
+    }
     let too_large = || {
         let rest = status.message().strip_prefix("Error, decoded message length too large: found ")?;
         let (found, limit) = rest.strip_suffix(" bytes")?.split_once(" bytes, the limit is: ")?;
@@ -174,11 +191,6 @@ fn size_or_answer(status: &Status) -> Error {
         Some(Error::Status { code: Code::ResourceExhausted, text })
     };
     too_large().unwrap_or_else(|| Error::answered(status.code(), status.message()))
-}
-
-/// Returns true if this is tonic's text for an HTTP response with status 404, which a peer port sends.
-pub fn is_http_not_found(text: &str) -> bool {
-    text.contains("while receiving response with status: 404")
 }
 
 #[cfg(test)]
@@ -202,7 +214,7 @@ mod tests {
         let large =
             Status::out_of_range("Error, decoded message length too large: found 34 bytes, the limit is: 10 bytes");
         assert_eq!(
-            size_or_answer(&large).to_string(),
+            refusal(&large).to_string(),
             "rpc error: code = ResourceExhausted desc = grpc: received message larger than max (34 vs. 10)"
         );
     }

@@ -204,6 +204,10 @@ async fn connect(
         .unwrap_or_else(|_| Endpoint::from_static("http://localhost"))
         .initial_stream_window_size(1 << 20)
         .initial_connection_window_size(8 << 20);
+    if let Some(origin) = endpoint.starts_with("https://").then(|| endpoint.parse().ok()).flatten() {
+        // Load balancers see this scheme. In the URL above, it would make tonic add TLS of its own.
+        to = to.origin(origin);
+    }
     if !settings.keepalive_time.is_zero() {
         let timeout = Some(settings.keepalive_timeout).filter(|timeout| !timeout.is_zero());
         to = to

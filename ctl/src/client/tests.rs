@@ -106,6 +106,25 @@ async fn breaking() -> (String, Arc<AtomicUsize>) {
     (address, broken)
 }
 
+/// Starts a load balancer that responds to each request with this HTTP status and body, and without trailers.
+async fn balancing(status: u16, body: &'static str) -> (String, Arc<AtomicUsize>) {
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+    let address = listener.local_addr().expect("an address").to_string();
+    let calls = Arc::new(AtomicUsize::new(0));
+    let count = calls.clone();
+    tokio::spawn(async move {
+        let mut connection = h2::server::handshake(listener.accept().await.expect("a client").0).await.expect("HTTP/2");
+        let mut requests = Vec::new();
+        while let Some(Ok((request, mut respond))) = connection.accept().await {
+            count.fetch_add(1, Ordering::SeqCst);
+            let head = http::Response::builder().status(status).body(()).expect("a head");
+            let _ = respond.send_response(head, false).and_then(|mut sending| sending.send_data(body.into(), true));
+            requests.push(request);
+        }
+    });
+    (address, calls)
+}
+
 /// Returns true if there is a HEADERS frame after the preface.
 fn has_headers(bytes: &[u8]) -> bool {
     let mut rest = bytes.get(24..).unwrap_or_default();
@@ -183,6 +202,29 @@ async fn a_write_on_a_connection_that_breaks_is_not_sent_again() {
     for _ in 0..4 {
         range(&both, soon()).await.expect("one of the two answers");
     }
+}
+
+#[tokio::test]
+async fn an_http_error_has_the_code_of_the_go_client_and_only_reads_are_retried() {
+    for body in ["<html>No server is available</html>", ""] {
+        let ((bad, asked), (good, _)) = (balancing(503, body).await, serving(|| Ok(())).await);
+        let both = client(&[&bad, &good]).await;
+        while asked.load(Ordering::SeqCst) == 0 {
+            range(&both, soon()).await.expect("one of the two answers");
+        }
+        let (bad, asked) = balancing(403, body).await;
+        assert_eq!(
+            put(&client(&[&bad]).await, "").await.expect_err("it is refused").to_string(),
+            "rpc error: code = PermissionDenied desc = unexpected HTTP status code received from server: 403 (Forbidden)"
+        );
+        assert_eq!(asked.load(Ordering::SeqCst), 1);
+    }
+}
+
+#[tokio::test]
+async fn a_stream_that_a_load_balancer_ends_without_a_status_is_broken() {
+    let error = put(&client(&[&balancing(200, "").await.0]).await, "").await.expect_err("there is no response");
+    assert!(matches!(error, Error::Broken(_)), "{error:?}");
 }
 
 #[tokio::test]

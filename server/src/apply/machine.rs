@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Instant};
 
-use forebay_keyspace::{Batch, Keyspace, eval};
+use forebay_keyspace::{Batch, Change, Keyspace, eval};
 use forebay_proto::{
     Error, KeyRange,
     etcdserverpb::{alarm_request::AlarmAction, request_op::Request as Op, *},
@@ -260,12 +260,17 @@ impl ReplicatedState {
         });
     }
 
+    /// Updates the leases and the usage of quotas after a write.
+    fn observe(&self, changes: &[Change]) {
+        Lessor::observe_all(&self.lessor, changes);
+        self.quotas.observe(changes);
+    }
+
     fn put(&mut self, request: &PutRequest) -> ApplyResult {
         let mut keyspace = self.keyspace.lock();
         let mut txn = keyspace.write();
         let result = eval::put(&mut txn, &|id| self.lessor.lock().exists(id), request)?;
-        Lessor::observe_all(&self.lessor, txn.changes());
-        self.quotas.observe(txn.changes());
+        self.observe(txn.changes());
         OperationCounts::put(request).count(&self.metrics);
         Ok(Outcome::Put(result))
     }
@@ -274,8 +279,7 @@ impl ReplicatedState {
         let mut keyspace = self.keyspace.lock();
         let mut txn = keyspace.write();
         let result = eval::delete_range(&mut txn, request);
-        Lessor::observe_all(&self.lessor, txn.changes());
-        self.quotas.observe(txn.changes());
+        self.observe(txn.changes());
         OperationCounts::deletion(request.prev_kv).count(&self.metrics);
         Ok(Outcome::DeleteRange(result))
     }
@@ -287,8 +291,7 @@ impl ReplicatedState {
         let mut keyspace = self.keyspace.lock();
         let mut txn = keyspace.write();
         let result = evaluate(&mut txn, &|id| self.lessor.lock().exists(id), request)?;
-        Lessor::observe_all(&self.lessor, txn.changes());
-        self.quotas.observe(txn.changes());
+        self.observe(txn.changes());
         drop(txn);
         OperationCounts::txn(request, &result).count(&self.metrics);
         Ok(Outcome::Txn(result))

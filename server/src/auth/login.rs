@@ -12,7 +12,7 @@ use tonic::Status;
 
 use crate::{
     apply::{AuthOutcome, Outcome},
-    auth::{Caller, Credentials, IdentityLookup, Tokens, new_prefix},
+    auth::{Caller, CombineQueue, Credentials, IdentityLookup, Tokens, new_prefix},
     member::{Deadline, Member, queue_error_status},
     version::Version,
 };
@@ -43,9 +43,17 @@ impl Member {
         Credentials::of(request.headers(), request.extensions())
     }
 
-    /// Identifies the caller by its credentials. If another member has just assigned the token, this member may first
-    /// have to apply that entry.
+    /// Identifies the caller by its credentials, and prepares the checks of its permissions.
     pub(crate) async fn identify(&self, credentials: &Credentials, deadline: Deadline) -> Result<Caller, Status> {
+        let caller = self.find_caller(credentials, deadline).await?;
+        if let Some(combining) = self.0.auth.combine_ahead(caller.user(), CombineQueue::Calls) {
+            let _ = combining.await;
+        }
+        Ok(caller)
+    }
+
+    /// If another member has just assigned the token, this member may first have to apply that entry.
+    async fn find_caller(&self, credentials: &Credentials, deadline: Deadline) -> Result<Caller, Status> {
         let invalid = || Err(Error::InvalidAuthToken.into());
         // Read this first: the entry that assigns the token may be applied between the two calls.
         let applied = self.raft_status().applied;

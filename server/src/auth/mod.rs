@@ -5,6 +5,7 @@
 //! alone. [`Auth`] combines them.
 
 mod audit_log;
+mod combining;
 mod go_sort;
 mod keys;
 pub(crate) mod login;
@@ -34,6 +35,7 @@ use parking_lot::RwLock;
 use tokio::sync::watch;
 
 pub(crate) use audit_log::AuditLog;
+pub(crate) use combining::CombineQueue;
 pub use keys::KeySet;
 pub use password::{Passwords, check_length, to_entry};
 pub use permissions::TreeOrder;
@@ -146,6 +148,7 @@ pub struct Auth {
     client_cert_auth: bool,
     /// The auth revision, for tasks that wait for changes.
     changed: watch::Sender<u64>,
+    combine_queues: combining::CombineQueues,
 }
 
 impl Auth {
@@ -159,6 +162,7 @@ impl Auth {
             tokens,
             passwords,
             client_cert_auth,
+            combine_queues: Default::default(),
         }
     }
 

@@ -18,9 +18,14 @@ pub(super) struct SharedGrants(Mutex<HashMap<Box<[String]>, Weak<GrantedKeys>>>)
 impl SharedGrants {
     /// Returns the permissions of these roles. Calls `combine` if no user has them.
     pub(super) fn get(&self, roles: &[String], combine: impl FnOnce() -> Arc<GrantedKeys>) -> Arc<GrantedKeys> {
-        let mut table = self.0.lock();
-        if let Some(granted) = table.get(roles).and_then(Weak::upgrade) {
+        if let Some(granted) = self.0.lock().get(roles).and_then(Weak::upgrade) {
             return granted;
+        }
+        // Other users must not wait for this.
+        let granted = combine();
+        let mut table = self.0.lock();
+        if let Some(combined_meanwhile) = table.get(roles).and_then(Weak::upgrade) {
+            return combined_meanwhile;
         }
         // Unused entries are removed before the table would grow. The reserve keeps that rare.
         if table.len() == table.capacity() {
@@ -28,7 +33,6 @@ impl SharedGrants {
             let used = table.len();
             table.reserve(used);
         }
-        let granted = combine();
         table.insert(roles.into(), Arc::downgrade(&granted));
         granted
     }

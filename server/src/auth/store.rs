@@ -320,6 +320,14 @@ impl AuthStore {
         })
     }
 
+    /// The number of permissions that the next check of a user's keys must combine first.
+    pub(super) fn permissions_to_combine(&self, user: &str) -> usize {
+        let user = self.users.get(user.as_bytes());
+        let user = user.filter(|user| user.granted.get().is_none() && !has_role(&user.record, ROOT));
+        let roles = user.iter().flat_map(|user| &user.record.roles);
+        roles.filter_map(|name| self.role(name)).map(|role| role.key_permission.len()).sum()
+    }
+
     /// The keys that a user may read and write. Not used for users with the role root.
     pub(super) fn granted(&self, user: &str) -> Option<&Arc<GrantedKeys>> {
         let user = self.users.get(user.as_bytes())?;

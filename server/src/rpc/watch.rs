@@ -4,7 +4,13 @@
 //! loses the permission. Here, the stream ends as soon as the user may no longer read the keys of one of its watchers.
 //! The client reconnects, and permission is checked again for each watcher.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
 
 use forebay_edge::{Request, Response};
 use forebay_keyspace::{cold::ValueError, watch::HeaderBase};
@@ -22,7 +28,7 @@ use tokio::sync::watch::Receiver;
 use tonic::Status;
 
 use crate::{
-    auth::{Caller, Credentials, IdentityLookup, KeySet},
+    auth::{Caller, CombineQueue, Credentials, IdentityLookup, KeySet},
     member::Member,
 };
 
@@ -30,7 +36,7 @@ use crate::{
 const CATCH_UP_PAUSE: Duration = Duration::from_millis(100);
 
 pub(super) fn watch(member: &Member, request: Request) -> Response {
-    let owner = Arc::new(StreamOwner { credentials: Member::credentials(&request), granted_rights: Mutex::default() });
+    let owner = Arc::new(StreamOwner { credentials: Member::credentials(&request), ..Default::default() });
     // Subscribe before the first watcher is created, so that no change is missed.
     let changes = member.auth().changes();
     let (stopping, revoked) = (member.clone(), revoked(member.clone(), owner.clone(), changes));
@@ -52,9 +58,12 @@ const RIGHTS_CHANGED: &str =
     "forebay: users or roles changed; create this stream's watchers again to have their permissions checked";
 
 /// The user of a stream.
+#[derive(Default)]
 struct StreamOwner {
     credentials: Credentials,
     granted_rights: Mutex<GrantedRights>,
+    /// Set while the check after a change of users or roles waits. The stream gets no events meanwhile.
+    is_check_pending: AtomicBool,
 }
 
 /// The permissions on which the watchers of a stream depend.
@@ -114,9 +123,15 @@ async fn revoked(member: Member, owner: Arc<StreamOwner>, mut changes: Receiver<
             // The sender lives as long as the member, and this future keeps the member alive.
             std::future::pending::<()>().await;
         }
+        let user = owner.granted_rights.lock().rights.as_ref().map(|(user, _)| user.clone()).unwrap_or_default();
+        while let Some(combining) = member.0.auth.combine_ahead(&user, CombineQueue::WatchStreams) {
+            owner.is_check_pending.store(true, Ordering::Relaxed);
+            let _ = combining.await;
+        }
         if !owner.granted_rights.lock().is_still_allowed(&member) {
             return Status::unavailable(RIGHTS_CHANGED);
         }
+        owner.is_check_pending.store(false, Ordering::Relaxed);
     }
 }
 
@@ -151,6 +166,10 @@ impl WatchSource for MemberWatches {
             OptionFuture::from(source.authorize(&request)).await.unwrap_or(CreateDecision::Serve)
         };
         Some(admitted.boxed())
+    }
+
+    fn is_paused(&self) -> bool {
+        self.owner.is_check_pending.load(Ordering::Relaxed)
     }
 
     fn check_memory(&self, bytes: usize) -> Result<(), ValueError> {

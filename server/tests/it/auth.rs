@@ -180,6 +180,29 @@ async fn a_watch_ends_when_its_user_may_not_see_its_keys_any_more() {
 }
 
 #[tokio::test]
+async fn a_watch_of_a_user_with_many_permissions_gets_no_event_before_its_check() {
+    let node = Node::start().await;
+    node.role_add(AuthRoleAddRequest { name: "wide".to_owned() }).await.unwrap();
+    let permits =
+        (0..1000).map(|number| node.role_grant_permission(permit("wide", 0, format!("w{number}").leak(), "")));
+    futures::future::try_join_all(permits).await.unwrap();
+    set_up_auth(&node).await;
+    let root = log_in(&node, "root").await;
+    let give = grant("alice", "wide");
+    node.call_with::<AuthUserGrantRoleResponse>("/etcdserverpb.Auth/UserGrantRole", root.clone(), &give).await.unwrap();
+    let mut watch = node.open_with(WATCH, log_in(&node, "alice").await).await;
+    watch.send(&watch_create(watching("w1")));
+    assert!(!watch.next::<WatchResponse>().await.unwrap().canceled);
+    for (key, goes_on) in [("w2", true), ("w1", false)] {
+        let take = AuthRoleRevokePermissionRequest { role: "wide".to_owned(), key: key.into(), range_end: "".into() };
+        let path = "/etcdserverpb.Auth/RoleRevokePermission";
+        node.call_with::<AuthRoleRevokePermissionResponse>(path, root.clone(), &take).await.unwrap();
+        node.call_with::<PutResponse>(PUT, root.clone(), &put("w1", key)).await.unwrap();
+        assert_eq!(watch.next::<WatchResponse>().await.is_ok(), goes_on, "{key}");
+    }
+}
+
+#[tokio::test]
 async fn an_anonymous_watch_ends_when_auth_is_enabled() {
     let node = Node::start().await;
     let mut watch = node.watcher(watching("a")).await;

@@ -6,10 +6,12 @@
 use std::{
     io,
     path::{Path, PathBuf},
+    sync::Arc,
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
 use aws_lc_rs::{
+    digest::{SHA256, SHA256_OUTPUT_LEN, digest},
     hmac,
     rand::SystemRandom,
     signature::{
@@ -19,6 +21,7 @@ use aws_lc_rs::{
 };
 use base64::{Engine as _, prelude::BASE64_URL_SAFE_NO_PAD};
 use forebay_edge::tls;
+use moka::{policy::EvictionPolicy, sync::Cache};
 use rustls_pki_types::pem::{PemObject as _, SectionKind};
 use serde::Deserialize;
 use serde_json::json;
@@ -65,7 +68,13 @@ pub struct Jwt {
     method: String,
     key: Key,
     ttl: Duration,
+    /// The claims of tokens with a good signature, by the token's hash. A stream is identified again for each of its
+    /// requests, and a signature takes up to a millisecond.
+    verified: Cache<[u8; SHA256_OUTPUT_LEN], Arc<Claims>>,
 }
+
+/// The number of tokens whose signature is not verified again.
+const VERIFIED_MAX: u64 = 10_000;
 
 #[derive(Debug)]
 enum Key {
@@ -190,7 +199,7 @@ struct Header {
     alg: String,
 }
 
-#[derive(Deserialize)]
+#[derive(Debug, Deserialize)]
 struct Claims {
     username: String,
     revision: f64,
@@ -221,7 +230,8 @@ impl Jwt {
             let public = public.map_err(|reason| unusable(public_key, reason))?;
             pair(&algorithm, private, public).ok_or_else(|| JwtError::NoKey(method.clone()))??
         };
-        Ok(Jwt { method: method.clone(), key, ttl: *ttl })
+        let verified = Cache::builder().max_capacity(VERIFIED_MAX).eviction_policy(EvictionPolicy::lru()).build();
+        Ok(Jwt { method: method.clone(), key, ttl: *ttl, verified })
     }
 
     /// Creates a token for a user who logged in at this auth revision. Returns `None` if there is no private key.
@@ -240,6 +250,19 @@ impl Jwt {
 
     /// Verifies a token; returns its user and auth revision.
     pub fn read(&self, token: &str, now: SystemTime) -> Option<Caller> {
+        let hash = digest(&SHA256, token.as_bytes()).as_ref().try_into().expect("the length of this hash");
+        let claims = self.verified.get(&hash).or_else(|| {
+            let claims = Arc::new(self.verify(token)?);
+            self.verified.insert(hash, claims.clone());
+            Some(claims)
+        })?;
+        let now = unix_time(now);
+        let is_good = claims.exp.is_none_or(|exp| now < exp) && claims.nbf.is_none_or(|nbf| nbf <= now);
+        is_good.then(|| Caller::new(&*claims.username, claims.revision as u64))
+    }
+
+    /// Returns the claims of a token if its signature is good.
+    fn verify(&self, token: &str) -> Option<Claims> {
         let (signed, signature) = token.rsplit_once('.')?;
         let (header, claims) = signed.split_once('.')?;
         let decoded = |part: &str| BASE64_URL_SAFE_NO_PAD.decode(part).ok();
@@ -253,10 +276,7 @@ impl Jwt {
             Key::Shared(secret) => hmac::verify(secret, signed, &signature).ok()?,
             Key::Pair { public, .. } => public.verify_sig(signed, &signature).ok()?,
         }
-        let Claims { username, revision, exp, nbf } = serde_json::from_slice(&decoded(claims)?).ok()?;
-        let now = unix_time(now);
-        let is_good = exp.is_none_or(|exp| now < exp) && nbf.is_none_or(|nbf| nbf <= now);
-        is_good.then(|| Caller::new(username, revision as u64))
+        serde_json::from_slice(&decoded(claims)?).ok()
     }
 }
 

@@ -74,6 +74,17 @@ fn a_token_of_every_method_is_verified_with_the_public_key() {
 }
 
 #[test]
+fn only_tokens_with_a_good_signature_are_remembered_and_they_still_expire() {
+    let (now, jwt) = (SystemTime::now(), secret("one"));
+    let (good, forged) = (jwt.issue("alice", 7, now).unwrap(), secret("other").issue("alice", 7, now).unwrap());
+    for _ in 0..2 {
+        assert_eq!(jwt.read(&good, now), Some(Caller::new("alice", 7)));
+        assert_eq!((jwt.read(&good, now + TTL), jwt.read(&forged, now)), (None, None));
+    }
+    assert_eq!(jwt.verified.iter().count(), 1);
+}
+
+#[test]
 fn a_public_rsa_key_may_have_the_format_of_pkcs_1() {
     let (files, (private, _)) = (Files::new(), new_pair("RS256"));
     let (_, public) = Algorithm::of("RS256").unwrap().private(private.as_bytes()).unwrap();
