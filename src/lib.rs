@@ -14,6 +14,7 @@ pub mod demo;
 pub mod discovery;
 pub mod doctor;
 pub mod flags;
+mod grpc_client;
 pub mod help;
 mod http_client;
 pub mod logging;

@@ -371,10 +371,13 @@ async fn run_member(member: &Member, on_ready: impl Future<Output = ()>) -> anyh
         if let Err(error) = member.join().await {
             // If raft has ended, its reason follows in a moment.
             let end = tokio::time::timeout(Duration::from_secs(1), member.ended()).await;
-            return if end == Ok(forebay_server::MemberEnd::Restart) {
-                Ok(RoleExit::Restart)
-            } else {
-                Err(error.into())
+            return match end {
+                Ok(forebay_server::MemberEnd::Restart) => Ok(RoleExit::Restart),
+                Ok(removed @ forebay_server::MemberEnd::Removed) => Err(anyhow::anyhow!(
+                    "{removed}; to replace it, add a new member, and start that with an empty data directory and \
+                     --initial-cluster-state existing"
+                )),
+                _ => Err(error.into()),
             };
         }
         on_ready.await;

@@ -65,6 +65,8 @@ pub(super) struct Endpoint {
     pub(super) certificate: Option<CertificateValidity>,
     /// Why the endpoint's API refused a request.
     pub(super) refused: Option<String>,
+    /// Why a gRPC call has failed before it reached etcd's API.
+    pub(super) without_grpc: Option<String>,
     pub(super) status: Option<Status>,
     pub(super) members: Vec<Member>,
     /// The ID and first client URL of each voter.
@@ -212,6 +214,10 @@ async fn ask_all(targets: &[Target], user: &str) -> Vec<Endpoint> {
             return endpoint;
         }
         api_and_metrics(target, user, &mut endpoint, READS).await;
+        // A port for metrics serves no API at all.
+        if endpoint.why_without_json().is_none() {
+            endpoint.without_grpc = target.why_without_grpc().await;
+        }
         match target.get_as_operator("/forebay/v1/top").await {
             Ok((200, text)) => endpoint.top = serde_json::from_str(&text).ok(),
             Ok((403, _)) => endpoint.is_withheld = true,

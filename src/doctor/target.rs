@@ -19,6 +19,7 @@ use forebay_gateway::{
     OwnCall,
     upstream::{self, Address, PlainConnector, TlsConnector},
 };
+use forebay_proto::etcdserverpb::{StatusRequest, maintenance_client::MaintenanceClient};
 use http::{
     Method,
     header::{AUTHORIZATION, HOST},
@@ -28,7 +29,7 @@ use http_body_util::{BodyExt as _, Limited};
 use serde_json::Value;
 use tokio::time::timeout;
 
-use crate::{http_client, observe};
+use crate::{grpc_client, http_client, observe};
 
 /// The longest response that is read. Metrics pages are much shorter.
 const ANSWER_BYTES_MAX: usize = 16 << 20;
@@ -54,6 +55,7 @@ enum Route {
     Network {
         address: Address,
         connector: Arc<dyn upstream::Connector>,
+        tls: Option<Box<ClientOptions>>,
     },
     /// The endpoint is this process.
     Process(HttpHandler),
@@ -72,19 +74,15 @@ impl Target {
     ) -> anyhow::Result<Target> {
         let url = with_scheme(text, is_tls);
         let address: Address = url.trim_end_matches('/').parse()?;
-        let connector: Arc<dyn upstream::Connector> = match address.scheme == Scheme::HTTPS {
-            true => {
-                let options = tls.with_context(|| format!("{text}: no TLS settings"))?;
-                Arc::new(TlsConnector(Connector::new(options.clone())?))
-            }
-            false => Arc::new(PlainConnector),
-        };
+        let tls = (address.scheme == Scheme::HTTPS).then(|| tls.with_context(|| format!("{text}: no TLS settings")));
+        let tls = tls.transpose()?.cloned().map(Box::new);
+        let connector = connector(tls.as_deref(), "http/1.1")?;
         let host = if address.socket.is_some() { "localhost" } else { address.authority.host() };
         let host = host.trim_matches(['[', ']']).to_owned();
         Ok(Target {
             url,
             host,
-            route: Route::Network { address, connector },
+            route: Route::Network { address, connector, tls },
             timeout,
             first_connection: OnceLock::new(),
         })
@@ -126,6 +124,21 @@ impl Target {
         }
     }
 
+    /// Returns the cause if the endpoint is found to speak no gRPC. A load balancer may pass on HTTP/1.1 only.
+    pub(super) async fn why_without_grpc(&self) -> Option<String> {
+        let Route::Network { address, tls, .. } = &self.route else { return None };
+        let connector = connector(tls.as_deref(), "h2").ok()?;
+        let call = async {
+            match grpc_client::connect(connector, address, self.timeout).await {
+                Ok(channel) => {
+                    grpc_client::why_unusable(MaintenanceClient::new(channel).status(StatusRequest {}).await.err()?)
+                }
+                Err(error) => Some(anyhow::Error::new(error).root_cause().to_string()),
+            }
+        };
+        timeout(self.timeout, call).await.ok()?
+    }
+
     async fn exchange(
         &self,
         method: Method,
@@ -136,7 +149,7 @@ impl Target {
         let mut request = http::Request::builder().method(method).uri(path);
         let late = || format!("no answer within {:?}", self.timeout);
         let (address, connector) = match &self.route {
-            Route::Network { address, connector } => (address, connector),
+            Route::Network { address, connector, .. } => (address, connector),
             Route::Process(http) => {
                 return timeout(self.timeout, within(http, request, body)).await.ok().with_context(late)?;
             }
@@ -163,6 +176,12 @@ impl Target {
             None => timeout(self.timeout, address.lookup()).await??,
         })
     }
+}
+
+/// Returns a connector that asks for this version of HTTP.
+fn connector(tls: Option<&ClientOptions>, protocol: &'static str) -> anyhow::Result<Arc<dyn upstream::Connector>> {
+    let Some(options) = tls else { return Ok(Arc::new(PlainConnector)) };
+    Ok(Arc::new(TlsConnector(Connector::new(ClientOptions { alpn: vec![protocol], ..options.clone() })?)))
 }
 
 /// Passes a request to this process, as from a client without a user.

@@ -1,26 +1,25 @@
 //! Connects to a running member and saves its snapshot.
 
-use std::{error::Error as _, path::Path, sync::Arc, time::Duration};
+use std::{path::Path, sync::Arc, time::Duration};
 
 use anyhow::{Context as _, ensure};
-use forebay_ctl::{
-    is_http_not_found,
-    snapshot::{self, SavedSnapshot},
-};
+use forebay_ctl::snapshot::{self, SavedSnapshot};
 use forebay_edge::tls::KeyPair;
-use forebay_gateway::upstream::{self, Address, Connector, PlainConnector, TlsConnector};
+use forebay_gateway::upstream::{Address, Connector, PlainConnector, TlsConnector};
 use forebay_proto::etcdserverpb::{
     AuthenticateRequest, SnapshotRequest, StatusRequest, auth_client::AuthClient, maintenance_client::MaintenanceClient,
 };
-use hyper_util::rt::TokioIo;
 use tonic::{
     metadata::{Ascii, MetadataValue},
     transport::Channel,
 };
 
-use crate::flags::{
-    table::{Flag, Slot},
-    tls,
+use crate::{
+    flags::{
+        table::{Flag, Slot},
+        tls,
+    },
+    grpc_client,
 };
 
 /// The member's endpoints, and how to connect to them.
@@ -184,11 +183,11 @@ impl ConnectionSettings {
         let channel = self.connect(endpoint).await?;
         let mut client = MaintenanceClient::new(channel.clone());
         let cause = match tokio::time::timeout(PROBE_MAX, client.status(StatusRequest {})).await {
-            Ok(Err(status)) if is_http_not_found(status.message()) => "404 Not Found".to_owned(),
-            Ok(Err(status)) if status.source().is_some() => anyhow::Error::new(status).root_cause().to_string(),
+            Ok(Err(status)) => grpc_client::why_unusable(status),
             Ok(Ok(status)) => return Ok((channel, status.into_inner().header.map(|header| header.member_id))),
-            _ => return Ok((channel, None)),
+            Err(_) => None,
         };
+        let Some(cause) = cause else { return Ok((channel, None)) };
         anyhow::bail!(
             "{endpoint} does not answer a call ({cause}); check that it is a client port and not a peer port, and \
              whether it needs https:// or a valid --cert"
@@ -196,15 +195,7 @@ impl ConnectionSettings {
     }
 
     async fn connect(&self, endpoint: &Address) -> anyhow::Result<Channel> {
-        let connector = self.connector(endpoint)?;
-        let address = endpoint.clone();
-        // The connector decides where to connect. The URI is used only as the requests' authority.
-        let authority = tonic::transport::Endpoint::from_shared(format!("http://{}", endpoint.authority))?;
-        let connect = tower::service_fn(move |_: http::Uri| {
-            let connected = upstream::connect(Arc::clone(&connector), address.clone());
-            async move { connected.await.map(TokioIo::new) }
-        });
-        let connected = authority.connect_timeout(TIMEOUT).connect_with_connector(connect).await;
+        let connected = grpc_client::connect(self.connector(endpoint)?, endpoint, TIMEOUT).await;
         connected.with_context(|| format!("cannot connect to {endpoint}"))
     }
 

@@ -52,6 +52,9 @@ async fn a_gateway_and_its_server_are_encrypted_and_verified_on_both_sides() {
         let refusal = role.ask_plain("/version", "").await;
         assert!(refusal.starts_with("HTTP/1.0 400 ") && refusal.contains("Use https://"), "{refusal}");
         role.wait_for_log("plain HTTP request on a TLS port", 10).await;
+        let mut balancer = std::net::TcpStream::connect(("127.0.0.1", role.port)).unwrap();
+        std::io::Write::write_all(&mut balancer, b"PROXY TCP4 127.0.0.1 127.0.0.1 1 2\r\n").unwrap();
+        role.wait_for_log("sends the PROXY protocol", 10).await;
     }
 }
 
@@ -113,6 +116,18 @@ async fn the_doctor_and_the_member_itself_report_an_expired_certificate() {
 
     let own = server.ask(&connector(ServerVerification::InsecureSkip), "/forebay/v1/doctor", "").await;
     assert!(own.contains(&format!("the certificate in {} expired ", pair.certificate.display())), "{own}");
+}
+
+#[tokio::test]
+async fn a_member_warns_when_it_reloads_an_expired_certificate() {
+    let dir = tempfile::tempdir().unwrap();
+    let authority = Authority::new_in(dir.path(), "ca");
+    let pair = authority.sign("member", &CertificateSpec::good("member"));
+    let flags = [format!("--cert-file={}", pair.certificate.display()), format!("--key-file={}", pair.key.display())];
+    let server = Role::member(dir.path(), &dir.path().join("data"), "https", &[&flags[0], &flags[1]]);
+    authority.sign("member", &CertificateSpec { expired: true, ..CertificateSpec::good("member") });
+    server.ask(&connector(ServerVerification::InsecureSkip), "/version", "").await;
+    server.wait_for_log("expired on", 10).await;
 }
 
 #[tokio::test]

@@ -28,7 +28,7 @@ use super::{
     drain::Drain,
     limits::ListenerLimits,
     ping_batcher::{BatchedSocket, SLOT},
-    protocol_detection::{DetectedProtocol, detect_protocol},
+    protocol_detection::{DetectedProtocol, PROXY_PROTOCOL, detect_protocol, is_proxy_protocol},
     request::{ConnectionContext, content_type_is_grpc},
     upload_turns::{CONNECTION_WINDOW, NARROW_WINDOW},
 };
@@ -45,7 +45,7 @@ const PLAIN_READ: u64 = 64 << 10;
 /// How long a connection may take to close after it was asked to.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Limits the warnings about new connections that fail their TLS handshake. Any client can cause them.
+/// Limits the warnings about new connections that are rejected. Any client can cause them.
 static REJECTION_LINES: LazyLock<DefaultDirectRateLimiter> =
     LazyLock::new(|| RateLimiter::direct(Quota::per_minute(const { NonZeroU32::new(60).unwrap() })));
 
@@ -79,9 +79,7 @@ impl ListenerContext {
         match handshake {
             Ok(Ok((stream, tls))) => self.serve_http(stream, Some(deadline), address, Some(tls), permit).await,
             // Health checks of load balancers connect and close without a byte.
-            Ok(Err(error)) if error.kind() != io::ErrorKind::UnexpectedEof && REJECTION_LINES.check().is_ok() => {
-                tracing::warn!(%error, peer = %address, "rejected connection");
-            }
+            Ok(Err(error)) if error.kind() != io::ErrorKind::UnexpectedEof => log_rejection(&error, address),
             Ok(Err(error)) => tracing::debug!(%error, peer = %address, "rejected connection"),
             Err(_) => tracing::debug!(peer = %address, "the TLS handshake timed out"),
         }
@@ -117,11 +115,19 @@ impl ListenerContext {
                 serve_until_closed(serving, |serving| serving.get_mut().graceful_shutdown(), drain, &permit, address)
                     .await
             }
+            Ok(DetectedProtocol::Proxy) => return log_rejection(&PROXY_PROTOCOL, address),
             Err(error) => Err(error.to_string()),
         };
         if let Err(error) = ended {
             tracing::debug!(error, peer = %address, "connection ended");
         }
+    }
+}
+
+fn log_rejection(error: &dyn Display, peer: SocketAddr) {
+    match REJECTION_LINES.check() {
+        Ok(()) => tracing::warn!(%error, %peer, "rejected connection"),
+        Err(_) => tracing::debug!(%error, %peer, "rejected connection"),
     }
 }
 
@@ -133,9 +139,13 @@ async fn accept_tls(
 ) -> io::Result<(TlsStream<Rewind<Stream>>, TlsPeer)> {
     const PLAIN: &[u8] = b"HTTP/1.0 400 Bad Request\r\nContent-Type: text/plain\r\nConnection: close\r\n\r\n\
         Client sent an HTTP request to an HTTPS server. Use https://.\n";
-    let mut ahead = [0; 1];
-    stream.read_exact(&mut ahead).await?;
-    if ahead[0].is_ascii_alphabetic() {
+    let mut buffer = [0; 16];
+    let len = stream.read(&mut buffer).await?;
+    let ahead = &buffer[..len];
+    if is_proxy_protocol(ahead) {
+        return Err(io::Error::new(io::ErrorKind::InvalidData, PROXY_PROTOCOL));
+    }
+    if ahead.first().ok_or(io::ErrorKind::UnexpectedEof)?.is_ascii_alphabetic() {
         stream.write_all(PLAIN).await?;
         stream.shutdown().await?;
         // If the server closed the connection with unread data, the client's system would drop the response.
@@ -145,7 +155,7 @@ async fn accept_tls(
             "plain HTTP request on a TLS port; its client should use https://",
         ));
     }
-    tls.accept(Rewind { ahead: Bytes::copy_from_slice(&ahead), stream }, address).await
+    tls.accept(Rewind { ahead: Bytes::copy_from_slice(ahead), stream }, address).await
 }
 
 /// Serves a connection until it ends or must be closed.

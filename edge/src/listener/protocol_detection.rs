@@ -21,6 +21,17 @@ pub(super) enum DetectedProtocol<S> {
     Http1(S, Bytes),
     /// With the bytes that were read after the preface.
     Http2(S, Bytes),
+    /// The header that a load balancer can send before the client's bytes. etcd does not support it either.
+    Proxy,
+}
+
+/// The reason why a connection with the PROXY protocol is closed.
+pub(super) const PROXY_PROTOCOL: &str =
+    "a load balancer sends the PROXY protocol, which is not supported; turn it off there (send-proxy, proxy_protocol)";
+
+/// Returns true if a connection's first bytes are the header of the PROXY protocol, version 1 or 2.
+pub(super) fn is_proxy_protocol(first: &[u8]) -> bool {
+    first.starts_with(b"PROXY ") || first.starts_with(b"\r\n\r\n\0\r\nQUIT\n")
 }
 
 /// Reads until the client has shown its protocol. The client has until `deadline`. Without a deadline, it has
@@ -36,6 +47,9 @@ pub(super) async fn detect_protocol<S: AsyncRead + Unpin>(
     }
     let deadline = deadline.unwrap_or_else(|| Instant::now() + timeout);
     loop {
+        if is_proxy_protocol(&read) {
+            return Ok(DetectedProtocol::Proxy);
+        }
         let compared = read.len().min(PREFACE.len());
         if read[..compared] != PREFACE[..compared] {
             return Ok(DetectedProtocol::Http1(stream, read.freeze()));
@@ -62,6 +76,14 @@ mod tests {
     use super::*;
 
     const TIMEOUT: Duration = Duration::from_secs(10);
+
+    #[tokio::test]
+    async fn both_versions_of_the_proxy_protocol_are_told_from_http() {
+        let is_proxy =
+            async |sent: &[u8]| matches!(detect_protocol(sent, None, TIMEOUT).await.unwrap(), DetectedProtocol::Proxy);
+        assert!(is_proxy(b"PROXY UNKNOWN\r\n").await && is_proxy(b"\r\n\r\n\0\r\nQUIT\n\x20\0\0\0").await);
+        assert!(!is_proxy(b"PROPFIND / HTTP/1.1\r\n").await && !is_proxy(b"\r\nGET / HTTP/1.1\r\n").await);
+    }
 
     #[tokio::test(start_paused = true)]
     async fn an_incomplete_preface_times_out() {

@@ -71,6 +71,7 @@ impl ClientOptions {
             ClientConfig::builder_with_provider(provider.clone()).with_protocol_versions(&self.protocol.versions())?;
         let verifier = reload.or_previous(self.verifier(&provider, restrictions), |old| &old.verifier)?;
         let identity = reload.or_previous(self.read_identity(&provider, restrictions), |old| &old.identity)?;
+        self.identity.iter().for_each(|pair| reload.warn_about(&pair.certificate));
         let builder = builder.dangerous().with_custom_certificate_verifier(Arc::clone(&verifier));
         let mut config = match identity.clone() {
             None => builder.with_no_client_auth(),

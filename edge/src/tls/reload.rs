@@ -7,7 +7,7 @@
 use std::{
     fmt, fs,
     os::unix::fs::MetadataExt as _,
-    path::PathBuf,
+    path::{Path, PathBuf},
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -15,7 +15,7 @@ use std::{
 use parking_lot::Mutex;
 use tokio::{task, time};
 
-use super::Error;
+use super::{Error, certificates};
 
 /// How long handshakes wait for a check. After that, they use the last good value.
 const CHECK_WAIT_MAX: Duration = Duration::from_secs(1);
@@ -37,6 +37,13 @@ impl<T> Reload<T> {
             self.failures.push(error);
             Ok(part(previous).clone())
         })
+    }
+
+    /// Logs why other hosts will refuse a certificate that is read again. At the start, the caller does that.
+    pub(super) fn warn_about(&self, certificate: &Path) {
+        if self.previous.is_some() {
+            certificates::warnings(certificate, None).iter().flatten().for_each(|warning| tracing::warn!("{warning}"));
+        }
     }
 }
 

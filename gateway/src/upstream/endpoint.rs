@@ -124,6 +124,9 @@ impl Endpoint {
                     .map_or_else(|| "it is not connected yet".to_owned(), |connect_error| connect_error.to_string()),
             ),
             EndpointRank::Doubtful if let Some(connect_error) = connect_error => Some(connect_error.to_string()),
+            EndpointRank::Doubtful if let Some(error) = &self.health.load().error => {
+                Some(format!("its health check fails: {error}"))
+            }
             rank @ (EndpointRank::Doubtful | EndpointRank::Ourselves | EndpointRank::Foreign) => {
                 Some(rank.describe().to_owned())
             }
@@ -207,6 +210,7 @@ impl Endpoint {
             _ => {}
         }
         self.liveness.probed(&health);
+        let error = health.error.clone();
         self.health.store(Arc::new(health));
         let rank = self.rank();
         let state = rank.describe();
@@ -218,7 +222,7 @@ impl Endpoint {
             match rank {
                 EndpointRank::Good => tracing::info!(endpoint = %self.address, state, "connected to the endpoint"),
                 EndpointRank::Leaderless | EndpointRank::Doubtful => {
-                    tracing::warn!(endpoint = %self.address, state, "connected to the endpoint");
+                    tracing::warn!(endpoint = %self.address, state, error, "connected to the endpoint");
                 }
                 EndpointRank::Ourselves | EndpointRank::Foreign => {
                     tracing::error!(endpoint = %self.address, state, "cannot use the endpoint");

@@ -207,8 +207,7 @@ impl Pool {
                     bad_gateways += 1;
                     let is_affordable =
                         || bad_gateways < BAD_GATEWAYS_MAX && (is_own_call() || pool.retry_budget.spend());
-                    // A repeated login only leaves an unused token behind.
-                    let is_repeatable = method.effect != Effect::Mutation || method.rpc == Rpc::Authenticate;
+                    let is_repeatable = method.effect != Effect::Mutation || method.rpc.is_harmless_mutation();
                     if !is_repeatable || !upload.rewind() || !is_affordable() {
                         return Err(CallFailure::Refused(status));
                     }

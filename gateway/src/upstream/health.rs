@@ -63,10 +63,17 @@ pub struct EndpointHealth {
     pub(super) cluster_id: u64,
     /// The ID of the member; 0 if it is unknown.
     pub(super) member_id: u64,
+    /// The error of the call that has made the endpoint doubtful, such as a load balancer's HTTP status.
+    pub(super) error: Option<String>,
 }
 
 impl EndpointHealth {
     pub(super) fn of(rank: EndpointRank) -> EndpointHealth {
-        EndpointHealth { rank, status: None, cluster_id: 0, member_id: 0 }
+        EndpointHealth { rank, status: None, cluster_id: 0, member_id: 0, error: None }
+    }
+
+    /// The health of an endpoint whose probe has failed.
+    pub(super) fn failed(status: &tonic::Status) -> EndpointHealth {
+        EndpointHealth { error: Some(status.message().to_owned()), ..EndpointHealth::of(EndpointRank::Doubtful) }
     }
 }

@@ -217,4 +217,6 @@ async fn a_load_balancer_is_healthy_if_a_repeated_probe_reaches_a_member() {
         }
         assert_eq!(worst, expected);
     }
+    let fault = pool.fault().unwrap();
+    assert!(fault.contains("502 Bad Gateway"), "{fault}");
 }

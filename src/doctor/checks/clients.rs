@@ -48,7 +48,7 @@ const QUOTA_WARN_PERCENT: f64 = 80.0;
 pub(super) fn quotas(facts: &Facts) -> Option<Finding> {
     match fullest_quota(facts) {
         Some(full) if full.verdict == CheckStatus::Fail => Some(full),
-        fullest => uncounted_quota(facts).or(fullest),
+        fullest => uncounted_quota(facts).or_else(|| uncountable_quota(facts)).or(fullest),
     }
 }
 
@@ -64,6 +64,19 @@ fn uncounted_quota(facts: &Facts) -> Option<Finding> {
         let (url, quota) = (&endpoint.url, labels.get("quota"));
         let evidence = format!("a byte quota is not enforced: {url} does not mirror the keys of {quota}");
         Some(warn("quotas", evidence, facts.access.metrics(url, "^forebay_mirror_(enabled|serving|rebuilds)")))
+    })
+}
+
+fn uncountable_quota(facts: &Facts) -> Option<Finding> {
+    facts.endpoints.iter().find_map(|endpoint| {
+        let refusals = endpoint.page.as_ref()?.samples("forebay_admission_refused_total");
+        let refusals = refusals.filter(|(labels, _)| labels.get("reason") == "quota-uncountable");
+        let (url, count) = (&endpoint.url, refusals.map(|(_, count)| count).sum::<f64>());
+        let evidence = format!(
+            "since its start, {url} has refused {count:.0} writes because it could not count an object quota; the \
+             client or --upstream-user must be able to read the quota's prefix and forebay/quota/"
+        );
+        (count > 0.0).then(|| warn("quotas", evidence, facts.access.metrics(url, "quota-uncountable")))
     })
 }
 

@@ -104,12 +104,16 @@ fn voters_by_answer(facts: &Facts) -> (BTreeSet<&Member>, BTreeSet<&Member>) {
     voters.partition(|voter| statuses(facts).any(|(_, status)| status.member_id == voter.id))
 }
 
+fn is_about_auth(refusal: &str) -> bool {
+    ["user", "token", "permission"].iter().any(|word| refusal.contains(word))
+}
+
 pub(super) fn members(facts: &Facts) -> Vec<Finding> {
     let mut findings = Vec::new();
     let is_refused = |endpoint: &&Endpoint| endpoint.refused.is_some() && endpoint.why_without_json().is_none();
     if let Some(refused) = facts.endpoints.iter().find(is_refused) {
         let why = refused.refused.as_deref().unwrap_or_default();
-        let next = if ["user", "token", "permission"].iter().any(|word| why.contains(word)) {
+        let next = if is_about_auth(why) {
             facts.access.doctor_as_root(&all(facts))
         } else {
             facts.access.ctl(&refused.url, "endpoint status -w table")
@@ -118,6 +122,14 @@ pub(super) fn members(facts: &Facts) -> Vec<Finding> {
     } else if let Some((url, why)) = without_json(facts) {
         findings.push(skip("api", format!("{url}: {why}"), facts.access.ctl(url, "endpoint status -w table")));
     }
+    findings.extend(facts.endpoints.iter().find_map(|endpoint| {
+        let (url, why) = (&endpoint.url, endpoint.without_grpc.as_ref()?);
+        let evidence = format!(
+            "{url} answers HTTP/1.1 but not gRPC ({why}), so most clients cannot use it; a load balancer must speak \
+             HTTP/2 on both sides"
+        );
+        Some(warn("grpc", evidence, facts.access.ctl(url, "endpoint health")))
+    }));
     findings.extend(leader(facts));
     findings.extend(quorum(facts));
     findings
@@ -168,7 +180,9 @@ fn quorum(facts: &Facts) -> Option<Finding> {
             let id = *endpoint.unreached_peers().first()?;
             Some(format!("{} does not reach member {id:x}, which is down or was removed", endpoint.url))
         };
-        let next = if without_json(facts).is_some() { next } else { facts.access.doctor_as_root(&all(facts)) };
+        let mut refusals = facts.endpoints.iter().filter_map(|endpoint| endpoint.refused.as_deref()).peekable();
+        let may_need_user = without_json(facts).is_none() && (refusals.peek().is_none() || refusals.any(is_about_auth));
+        let next = if may_need_user { facts.access.doctor_as_root(&all(facts)) } else { next };
         let status_table = ctl(facts, "endpoint status -w table");
         return Some(match facts.endpoints.iter().find_map(unreached) {
             Some(evidence) => warn("members", evidence, next),

@@ -171,21 +171,19 @@ pub(super) fn memory(facts: &Facts) -> Option<Finding> {
     // The default limits of equal machines differ a little.
     let is_smaller = limit < highest * 0.9;
     let (url, limit) = (&endpoint.url, bytes(limit));
-    let shrink = || {
-        if is_smaller {
-            return on_host(host(url), "grep MemTotal /proc/meminfo");
-        }
-        let revision = statuses(facts).map(|(_, status)| status.revision).max().unwrap_or(0);
-        facts.access.ctl(url, &format!("compact --physical {revision} {PATIENT}"))
-    };
     let [keys, leases, watchers] =
         ["etcd_debugging_mvcc_keys_total", "forebay_server_leases", "etcd_debugging_mvcc_watcher_total"]
             .map(|name| endpoint.page.as_ref().and_then(|page| page.sum(name)).unwrap_or(0.0));
-    let advice = match is_smaller {
-        true => {
-            format!("it must store what the others accept, so raise its --memory-limit to their {}", bytes(highest))
-        }
-        false => "a compaction frees only deleted keys and old versions".to_owned(),
+    let revision = statuses(facts).map(|(_, status)| status.revision).max().unwrap_or(0);
+    let (advice, next) = if is_smaller {
+        let highest = bytes(highest);
+        let advice = format!("it must store what the others accept, so raise its --memory-limit to their {highest}");
+        (advice, on_host(host(url), "grep MemTotal /proc/meminfo"))
+    } else if watchers > keys.max(revision as f64) {
+        ("watchers and connections take memory too".to_owned(), on_host(host(url), "ss -tn state established"))
+    } else {
+        let compact = facts.access.ctl(url, &format!("compact --physical {revision} {PATIENT}"));
+        ("a compaction frees only deleted keys and old versions".to_owned(), compact)
     };
     let content = format!("It has {keys:.0} keys, {leases:.0} leases and {watchers:.0} watchers; {advice}");
     Some(if failures > 0.0 {
@@ -195,9 +193,9 @@ pub(super) fn memory(facts: &Facts) -> Option<Finding> {
         );
         fail("memory", evidence, ctl(facts, "endpoint hashkv --cluster"))
     } else if pressure >= 2.0 {
-        fail("memory", format!("{url} has used up its {limit}, so new data is refused. {content}"), shrink())
+        fail("memory", format!("{url} has used up its {limit}, so new data is refused. {content}"), next)
     } else if pressure >= 1.0 {
-        warn("memory", format!("keys and leases use most of the {limit} that {url} may use. {content}"), shrink())
+        warn("memory", format!("keys and leases use most of the {limit} that {url} may use. {content}"), next)
     } else {
         pass("memory", format!("keys fit into the {limit} that {url} may use"))
     })

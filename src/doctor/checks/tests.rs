@@ -137,6 +137,12 @@ fn a_member_without_memory_or_with_unreadable_values_is_found() {
             endpoint.page = Some(MetricsPage::parse(&page));
         }
     });
+    let watched = found("memory", |facts| {
+        let page = "forebay_server_memory_limit_bytes 1024\nforebay_server_memory_pressure 2\n\
+                    etcd_debugging_mvcc_watcher_total 170000\n";
+        facts.endpoints[0].page = Some(MetricsPage::parse(page));
+    });
+    assert!(!watched.next.expect("a command").contains("compact"));
     assert!(unequal.evidence.ends_with("raise its --memory-limit to their 4.0KiB"), "{unequal:?}");
 }
 
@@ -163,6 +169,12 @@ fn a_member_that_is_down_unhealthy_or_alone_is_found() {
     assert_eq!(found("running", unresolved).next.as_deref(), Some("getent hosts 10.0.0.2"));
     let locked_out = |facts: &mut Facts| facts.endpoints[1].refused = Some("user name is empty".to_owned());
     assert!(found("api", locked_out).next.expect("a command").contains("--user"));
+    let without_grpc = |facts: &mut Facts| facts.endpoints[1].without_grpc = Some("404 Not Found".to_owned());
+    assert_eq!(verdict("grpc", without_grpc), CheckStatus::Warn);
+    let behind_balancer = |facts: &mut Facts| {
+        facts.endpoints = vec![Endpoint { refused: Some("503 Service Unavailable".to_owned()), ..Endpoint::default() }];
+    };
+    assert!(!found("members", behind_balancer).next.expect("a command").contains("--user"));
 }
 
 #[test]
@@ -335,6 +347,9 @@ fn quotas_are_found_before_and_when_they_are_full() {
     let uncounted = found_by_gateway("quotas", MetricsPage::parse("forebay_quota_bytes_uncounted{quota=\"logs\"} 1\n"));
     assert_eq!(uncounted.verdict, CheckStatus::Warn);
     assert!(uncounted.evidence.contains("does not mirror the keys of logs"), "{}", uncounted.evidence);
+    let refusals =
+        MetricsPage::parse("forebay_admission_refused_total{reason=\"quota-uncountable\",rule=\"pods\"} 7\n");
+    assert!(found_by_gateway("quotas", refusals).evidence.contains("has refused 7 writes"));
     let mut facts = healthy_cluster();
     for (endpoint, used) in facts.endpoints.iter_mut().zip([99, 100, 100]) {
         endpoint.page = Some(quota(used, 1));

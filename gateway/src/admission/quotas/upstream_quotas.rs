@@ -60,7 +60,8 @@ struct QuotaReport {
 impl UpstreamQuotas {
     /// Returns true if the upstream enforces this quota.
     pub(in crate::admission) fn holds(&self, quota: &Quota) -> bool {
-        !self.is_declined() && self.held_last(quota)
+        let report = self.report.load();
+        !report.is_declined && report.quotas.get(&quota.name) == Some(quota)
     }
 
     /// Returns true if the upstream enforced this quota when the gateway was last allowed to ask.

@@ -216,14 +216,7 @@ fn classify(connection: &Connection, error: Error) -> ExchangeError {
 /// Classifies an HTTP error, and gives it the gRPC code that grpc-go uses. Such an error does not come from etcd, but
 /// for example from a load balancer.
 fn classify_http(http_status: http::StatusCode) -> ExchangeError {
-    let code = match http_status.as_u16() {
-        400 => Code::Internal,
-        401 => Code::Unauthenticated,
-        403 => Code::PermissionDenied,
-        404 => Code::Unimplemented,
-        429 | 502 | 503 | 504 => Code::Unavailable,
-        _ => Code::Unknown,
-    };
+    let code = forebay_proto::http_error::code(http_status.as_u16());
     let status = Status::new(code, format!("unexpected HTTP status code {http_status}"));
     // A 504 is not retried, because a member may still be working on the call.
     match http_status.as_u16() {

@@ -84,6 +84,13 @@ impl PoolState {
         let (leaving, staying): (Vec<_>, Vec<_>) = members.partition(|(_, member_id, _)| *member_id == id);
         let voters = staying.iter().filter(|(.., status)| !status.is_learner);
         let successor = voters.max_by_key(|(.., status)| status.raft_index);
+        if !leaving.is_empty() && leaving.len() == endpoints.len() {
+            tracing::warn!(
+                member = format!("{id:x}"),
+                "a client asks to remove the only member that this gateway knows; afterwards, restart the gateway \
+                 with the other members in --endpoints"
+            );
+        }
         let (Some((endpoint, _, status)), Some(&(_, successor_id, _))) = (leaving.first(), successor) else { return };
         leaving.iter().for_each(|(endpoint, ..)| endpoint.liveness.avoid(AVOIDED_FOR));
         // A move to the leader itself changes nothing. It shows that the caller is permitted to hold up other calls.

@@ -56,8 +56,9 @@ pub(crate) async fn probe(connection: &Arc<Connection>, via: &http::HeaderValue)
     let serving = match checked {
         Ok(response) => response.status() == ServingStatus::Serving,
         Err(status) if is_loop(&status) => return EndpointHealth::of(EndpointRank::Ourselves),
+        Err(status) if status.code() == Code::Unavailable => return EndpointHealth::failed(&status),
         // Not every etcd-compatible server has the service.
-        Err(status) => status.code() != Code::Unavailable,
+        Err(_) => true,
     };
     if !serving {
         return EndpointHealth::of(EndpointRank::Doubtful);
@@ -70,15 +71,15 @@ pub(crate) async fn probe(connection: &Arc<Connection>, via: &http::HeaderValue)
                 (false, _) => EndpointRank::Good,
             };
             let ResponseHeader { cluster_id, member_id, .. } = status.header.unwrap_or_default();
-            EndpointHealth { rank, status: Some(Arc::new(status)), cluster_id, member_id }
+            EndpointHealth { rank, status: Some(Arc::new(status)), cluster_id, member_id, error: None }
         }
         Err(status) if is_loop(&status) => EndpointHealth::of(EndpointRank::Ourselves),
-        Err(status) if status.code() == Code::Unavailable => EndpointHealth::of(EndpointRank::Doubtful),
+        Err(status) if status.code() == Code::Unavailable => EndpointHealth::failed(&status),
         // With auth enabled, a member returns its status only to authenticated users.
         Err(status) if Error::UserEmpty.matches(&status) => {
             let (header, rank) = tokio::join!(header_by_refusal(connection, via), rank_by_refusal(connection, via));
             let ResponseHeader { cluster_id, member_id, .. } = header.unwrap_or_default();
-            EndpointHealth { rank, status: None, cluster_id, member_id }
+            EndpointHealth { rank, status: None, cluster_id, member_id, error: None }
         }
         // The member responds. Its refusal to return a status is no reason to avoid it.
         Err(_) => EndpointHealth::of(EndpointRank::Good),
