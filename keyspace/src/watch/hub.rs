@@ -25,6 +25,7 @@ use super::{
     history::History,
     interval::{GroupId, IntervalIndex, Span},
     mailbox::{Mailbox, MailboxItem, PostOutcome, ProgressScope},
+    quiet_revisions::QuietRevisions,
     slab::Slab,
 };
 use crate::{
@@ -95,11 +96,13 @@ struct Group {
     entries: SmallVec<[u32; 4]>,
     /// The index of this group in `HubState::touched` during a delivery.
     touched: u32,
+    /// Boxed, because few groups ever have one.
+    quiet: Option<Box<QuietRevisions>>,
 }
 
 impl Default for Group {
     fn default() -> Group {
-        Group { entries: SmallVec::new(), touched: UNTOUCHED }
+        Group { entries: SmallVec::new(), touched: UNTOUCHED, quiet: None }
     }
 }
 
@@ -454,6 +457,16 @@ impl HubState {
                 wakes.push(mailbox);
             }
         }
+    }
+
+    /// Returns the revision at which a watcher continues in the history, at least `next`. `quiet_from` is set if the
+    /// watcher has just found no change of its range from there to `next`.
+    pub(super) fn skip_quiet(&mut self, entry: u32, epoch: u64, quiet_from: Option<i64>, next: i64) -> i64 {
+        let group = self.index.get_mut(self.entries[entry].group);
+        if let Some(from) = quiet_from.filter(|_| next <= self.published) {
+            group.quiet.get_or_insert_default().add(epoch, from..next);
+        }
+        group.quiet.as_ref().map_or(next, |quiet| quiet.skip(epoch, next))
     }
 
     /// Makes an unsynced watcher synced, if it has read all published revisions. `next` is its next revision.

@@ -19,6 +19,7 @@ mod interval;
 mod long_response;
 mod mailbox;
 mod outbox;
+mod quiet_revisions;
 mod slab;
 mod stream;
 #[cfg(test)]

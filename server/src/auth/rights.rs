@@ -4,6 +4,7 @@
 //! transactions. For a put with a lease, these include the keys already attached to the lease, because the owner of a
 //! lease can delete them.
 
+use bytes::Bytes;
 use forebay_proto::{
     Error, KeyRange,
     authpb::User,
@@ -148,6 +149,16 @@ impl<'s> Rights<'s> {
     /// Checks that the caller may see which keys are attached to a lease.
     pub fn read_lease(&self, id: i64, lessor: &Lessor) -> Result<(), Error> {
         self.each_key(id, lessor, |granted| &granted.read)
+    }
+
+    /// Checks that the caller may read each of these keys.
+    pub fn read_each(&self, keys: &[Bytes]) -> Result<(), Error> {
+        self.check_granted(|granted| {
+            // The keys from a leader of etcd are in any order.
+            let mut sorted: Vec<&[u8]> = keys.iter().map(|key| &key[..]).collect();
+            sorted.sort_unstable();
+            granted.read.cover_each(|from| sorted.get(sorted.partition_point(|key| *key < from)).copied())
+        })
     }
 
     fn each_key(&self, id: i64, lessor: &Lessor, right: fn(&GrantedKeys) -> &PermissionTree) -> Result<(), Error> {

@@ -169,14 +169,21 @@ impl Member {
             return Err(LeaseError::Elsewhere);
         }
         let remaining = lessor.remaining(query.id, Instant::now()).ok_or(LeaseError::Unknown)?;
-        let keys = query.keys.then(|| lessor.keys(query.id).map(Bytes::copy_from_slice).collect());
+        // One buffer for all keys, because renewals and apply wait meanwhile.
+        let (mut joined, mut lens) = (Vec::new(), Vec::new());
+        for key in lessor.keys(query.id).take_while(|_| query.keys) {
+            joined.extend_from_slice(key);
+            lens.push(key.len());
+        }
+        drop(lessor);
+        let mut joined = Bytes::from(joined);
         Ok(LeaseTimeToLiveResponse {
             // etcd fills in this header, and panics if there is none.
             header: Some(ResponseHeader::default()),
             id: query.id,
             ttl: remaining.ttl,
             granted_ttl: remaining.granted,
-            keys: keys.unwrap_or_default(),
+            keys: lens.into_iter().map(|len| joined.split_to(len)).collect(),
         })
     }
 

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use forebay_edge::{Request, Response, grpc};
-use forebay_proto::{KeyRange, etcdserverpb::*};
+use forebay_proto::etcdserverpb::*;
 use forebay_services::range::value_error_status;
 use tonic::Status;
 
@@ -52,8 +52,7 @@ pub(super) async fn time_to_live(member: &Member, request: Request) -> Result<Re
     let answer = member.time_to_live(query, deadline).await?;
     // Since the first check, keys may have been attached, or permissions revoked.
     if !answer.keys.is_empty() {
-        let mut keys = answer.keys.iter().cloned().map(KeyRange::Key);
-        member.auth().authorize(&caller, |rights| keys.try_for_each(|key| rights.read(&key)))?;
+        member.auth().authorize(&caller, |rights| rights.read_each(&answer.keys))?;
     }
     Ok(grpc::reply_message(&LeaseTimeToLiveResponse { header: Some(member.header()), ..answer }))
 }

@@ -13,6 +13,7 @@ use crate::watch::{
     encode::{Event, HeaderBase},
     event_queue::SHARED_CHANGES_MIN,
     feed::{FeedId, FeedItem},
+    hub::kind,
     mailbox::{LaggingWatcher, MailboxItem, ProgressScope},
     outbox::{EventSource, LONG, PendingResponse, WatcherReply},
 };
@@ -190,8 +191,12 @@ impl WatchStream {
         if is_past {
             self.past_bytes += bytes;
         }
-        let next = slice.next;
-        if self.shared.state.lock().splice(entry, next) {
+        let quiet_from = (bytes == 0 && watcher.wants == kind::PUT | kind::DELETE).then_some(next);
+        let mut hub = self.shared.state.lock();
+        let next = hub.skip_quiet(entry, self.epoch, quiet_from, slice.next);
+        let is_synced = hub.splice(entry, next);
+        drop(hub);
+        if is_synced {
             watcher.sync = SyncState::Synced(entry);
         } else {
             watcher.sync = SyncState::Unsynced { entry, next };

@@ -174,6 +174,27 @@ fn a_long_search_in_the_history_lets_others_run() {
 }
 
 #[test]
+fn watchers_of_one_range_search_a_quiet_history_once() {
+    let world = World::new();
+    let quiet = || world.store.commit(&(0..20_000).map(|_| vec![put("a", "")]).collect::<Vec<_>>());
+    world.hub.publish(&quiet());
+    let changed = world.put("b", "1");
+    world.hub.publish(&quiet());
+    let from_start = WatchCreateRequest { start_revision: 2, ..on_key("b") };
+    // This watcher finds no events, although the range has a change.
+    let mut without_puts = world.open();
+    without_puts.watch(WatchCreateRequest { filters: vec![0], ..from_start.clone() });
+    assert!(without_puts.read().is_empty());
+    for expected_polls in [2, 1] {
+        let (mut client, mut out) = (world.open(), BytesMut::new());
+        client.watch(from_start.clone());
+        let polls = std::iter::repeat_with(|| client.poll(&mut out, 1 << 20));
+        assert_eq!(polls.take_while(|polled| *polled != StreamPoll::Idle).count(), expected_polls);
+        assert_eq!(revisions(&decode(out)), [changed]);
+    }
+}
+
+#[test]
 fn a_paused_stream_reads_no_history_but_receives_new_events() {
     let world = World::new();
     let past = world.put("a", "1");
