@@ -4,6 +4,7 @@
 //! one, and the layers of the gateway are another. A [`listener`] serves either. JSON requests are translated to gRPC
 //! calls to the same `Api`, so both protocols behave alike.
 
+pub mod blocking;
 mod body;
 pub mod dial;
 pub mod dns;

@@ -52,10 +52,6 @@ impl Probes for MemberProbes {
                 if self.member.0.stall.is_unhealthy() {
                     return Err(Status::unavailable(STALLED));
                 }
-                // Clients' reads are refused then. The serializable check still passes, because a restart may not help.
-                if self.member.memory().is_exhausted() {
-                    return Err(Status::resource_exhausted("forebay: the member's memory limit is used up"));
-                }
                 self.member.linearize(self.member.internal_deadline()).await?;
             }
             let request = RangeRequest { key: "\0".into(), limit: 1, keys_only: true, ..Default::default() };

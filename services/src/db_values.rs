@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use forebay_edge::blocking;
 use forebay_keyspace::{
     Revision,
     cold::{OnRecord, PinnedRecords, ValueError, ValueStore},
@@ -11,7 +12,6 @@ use forebay_storage::{
     schema,
 };
 use prometheus::IntCounter;
-use tokio::runtime::{Handle, RuntimeFlavor};
 
 /// Two records whose revisions differ by at most this are probably neighbours in the file.
 const NEAR: i64 = 4;
@@ -45,7 +45,7 @@ struct PinnedDb {
 impl PinnedRecords for PinnedDb {
     fn read(&self, revisions: &[Revision], found: &mut OnRecord<'_>) -> Result<(), ValueError> {
         self.metrics.reads.inc_by(revisions.len() as u64);
-        blocking(|| read(&self.txn, revisions, found)).map_err(|error| {
+        blocking::in_place(|| read(&self.txn, revisions, found)).map_err(|error| {
             self.metrics.failures.inc();
             tracing::error!(%error, "cannot read a value from the db file");
             ValueError::Unreadable(error.to_string())
@@ -94,12 +94,4 @@ fn check_leaf(cursor: &Cursor<'_>) -> db::Result<()> {
         before = revision;
     }
     Ok(())
-}
-
-/// Runs work that waits for the disk. If this is a thread of the async runtime, its other tasks move to another thread.
-fn blocking<T>(work: impl FnOnce() -> T) -> T {
-    match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
-        Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(work),
-        _ => work(),
-    }
 }

@@ -26,7 +26,7 @@ use super::{
     plain_response::with_type,
 };
 use crate::{
-    Body, BoxError, Request, Response,
+    Body, BoxError, Request, Response, blocking,
     grpc::{PREFIX, ResponseMessages},
     listener::{MemoryPermit, RequestBuffer, RequestMemory, SHORT, with_guard},
     tls::{JsonTlsPeer, TlsPeer},
@@ -101,7 +101,7 @@ impl HttpState {
         };
         let (headers, message, end, permit) = within(timeout, answer).await?;
         let mut json = Vec::with_capacity(json_len(message.len()));
-        route.response(&message, &mut json).map_err(|error| Status::internal(error.to_string()))?;
+        write_json(route, &message, &mut json)?;
         let mut response = with_type(::http::StatusCode::OK, "application/json", json).map(|body| body.holding(permit));
         forward_headers(&headers, response.headers_mut());
         Ok((response, end))
@@ -399,7 +399,7 @@ impl JsonLinesBody {
     fn line(&self, (message, permit): (Bytes, MemoryPermit)) -> Result<Bytes, Status> {
         let mut line = Vec::with_capacity(json_len(message.len()));
         line.extend_from_slice(b"{\"result\":");
-        self.route.response(&message, &mut line).map_err(|error| Status::internal(error.to_string()))?;
+        write_json(self.route, &message, &mut line)?;
         line.extend_from_slice(b"}\n");
         Ok(match line.len() {
             _ if permit.is_counted() => permit.with(line.into_boxed_slice().into()),
@@ -407,6 +407,12 @@ impl JsonLinesBody {
             _ => with_guard(line, message),
         })
     }
+}
+
+/// Appends the JSON of a response message.
+fn write_json(route: &Route, message: &[u8], json: &mut Vec<u8>) -> Result<(), Status> {
+    blocking::convert(message.len(), || route.response(message, json))
+        .map_err(|error| Status::internal(error.to_string()))
 }
 
 impl http_body::Body for JsonLinesBody {

@@ -8,10 +8,7 @@ use rustls::{
     server::{self, ClientHello, NoServerSessionStorage, ResolvesServerCert},
     sign::{CertifiedKey, SingleCertAndKey},
 };
-use tokio::{
-    io::{AsyncRead, AsyncWrite},
-    sync::Semaphore,
-};
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::{LazyConfigAcceptor, server::TlsStream};
 
 use super::{
@@ -91,7 +88,6 @@ impl ServerOptions {
     ) -> Result<ServerConfigs, Error> {
         let provider = self.protocol.provider()?;
         let identity = reload.or_previous(certificates::key_pair(&self.identity, &provider), |old| &old.identity)?;
-        reload.warn_about(&self.identity.certificate);
         let verifier = reload.or_previous(self.client_verifier(&provider, revoked), |old| &old.verifier)?;
         let resolver: Arc<dyn ResolvesServerCert> = Arc::new(SingleCertAndKey::from(Arc::clone(&identity)));
         let mut fast = CryptoProvider::clone(&provider);
@@ -170,12 +166,7 @@ pub struct Acceptor {
     config: Arc<ReloadedFromFiles<ServerConfigs>>,
     revoked: Option<RevocationLists>,
     check_address: Option<AddressCheck>,
-    signing_turns: Arc<Semaphore>,
 }
-
-/// The number of handshakes per processor that are ready to sign. With a large value, established clients wait behind
-/// more signatures, of up to 7 ms each. With a small one, a busy server accepts few connections.
-const SIGNING_PER_PROCESSOR: usize = 8;
 
 impl Acceptor {
     /// Creates an acceptor. It reads the files once, so that errors are reported at start.
@@ -183,9 +174,7 @@ impl Acceptor {
         let (check_address, revoked) = (options.check_address.map(AddressCheck::new), options.revocation_lists()?);
         let lists = revoked.clone();
         let config = ReloadedFromFiles::new(options.paths(), move |reload| options.build(lists.clone(), reload))?;
-        let processors = std::thread::available_parallelism().map_or(1, usize::from);
-        let signing_turns = Arc::new(Semaphore::new(SIGNING_PER_PROCESSOR * processors));
-        Ok(Acceptor { config: Arc::new(config), revoked, check_address, signing_turns })
+        Ok(Acceptor { config: Arc::new(config), revoked, check_address })
     }
 
     /// Performs the handshake. The caller must set a timeout.
@@ -200,12 +189,7 @@ impl Acceptor {
         let configs = self.config.current().await;
         let start = LazyConfigAcceptor::new(server::Acceptor::default(), stream).await.map_err(super::with_advice)?;
         let config = configs.for_client(&start.client_hello());
-        // After a restart, thousands of clients connect at once. They wait here, not in front of the runtime's other tasks.
-        let turn = self.signing_turns.acquire().await;
-        tokio::task::yield_now().await;
-        let signed = start.into_stream(config);
-        drop(turn);
-        let stream = signed.await.map_err(super::with_advice)?;
+        let stream = start.into_stream(config).await.map_err(super::with_advice)?;
         // A slow client may have been revoked during its handshake.
         if let Some(lists) = &self.revoked {
             let (revoked, chain) = (lists.current().await, stream.get_ref().1.peer_certificates().unwrap_or_default());

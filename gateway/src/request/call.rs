@@ -102,7 +102,7 @@ pub(crate) trait SkippableLayer: Handler {
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum CallFailure {
     /// The call was refused before anything was forwarded.
-    #[error("refused: {0}")]
+    #[error("refused: {}", .0.message())]
     Refused(Status),
     /// No endpoint could take the call. The call was certainly not sent.
     #[error("no endpoint is reachable")]

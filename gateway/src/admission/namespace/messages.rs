@@ -5,7 +5,7 @@
 
 use bytes::{Buf as _, Bytes, BytesMut};
 use forebay_edge::{
-    Body, BoxError,
+    Body, BoxError, blocking,
     grpc::{self, PREFIX},
     listener::{MemoryExhausted, MemoryPermit, RequestMemory, SHORT, with_guard},
 };
@@ -101,7 +101,7 @@ impl<R: FnMut(Bytes) -> Result<Bytes, CallFailure>> MessageRewriter<R> {
             // An empty buffer would keep the memory of the message.
             (self.buffer, self.source) = Default::default();
         }
-        let framed = grpc::framed(&(self.rewrite)(message)?);
+        let framed = blocking::convert(len, || (self.rewrite)(message).map(|rewritten| grpc::framed(&rewritten)))?;
         Ok(if len > SHORT { with_guard(framed, guard) } else { framed })
     }
 }

@@ -8,6 +8,7 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
+use forebay_edge::blocking;
 use forebay_keyspace::mirror::{Mirror, Ranges};
 use forebay_proto::{
     KeyRange,
@@ -74,6 +75,8 @@ const UNVERIFIED_MAX: Duration = Duration::from_secs(30);
 const LIMITED_PAUSE: Duration = Duration::from_secs(1);
 /// How many times its memory a mirror with a file may use for a backlog, because its list takes much longer.
 const BACKLOG_FACTOR_WITH_FILE: u64 = 4;
+/// More events at once are applied outside the runtime, because the tasks of upstream connections must keep running.
+const INLINE_EVENTS_MAX: usize = 10_000;
 /// Pause between two steps that remove versions below the window.
 const TRIM_PAUSE: Duration = Duration::from_millis(2);
 /// Pause before the first such step with a file. A watcher may still be reading the previous values of a large delete
@@ -252,7 +255,9 @@ impl WatchTail<'_> {
                         for fragment in fragments(message) {
                             let (response, _) = fragment.ok_or(FeedError::Fault(ProtocolViolation::Malformed))?;
                             self.check_replay(&response, &mut is_replay).await?;
-                            self.receive(&mut protocol, response, &mut progress_requested)?;
+                            let is_long = protocol.unfinished_events() + response.events.len() > INLINE_EVENTS_MAX;
+                            let receive = || self.receive(&mut protocol, response, &mut progress_requested);
+                            if is_long { blocking::in_place(receive) } else { receive() }?;
                         }
                         Ok(())
                     }.await,
@@ -438,7 +443,8 @@ impl WatchTail<'_> {
             match step {
                 MirrorChange::Apply(revision, changes) => {
                     last = revision;
-                    events.extend(changes);
+                    // The first revision may be very long, so it is not copied.
+                    if events.is_empty() { events = changes } else { events.extend(changes) }
                 }
                 MirrorChange::Advance(revision) => {
                     last = revision;

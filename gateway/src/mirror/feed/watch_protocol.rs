@@ -113,6 +113,11 @@ impl WatchProtocol {
         self.parked_bytes
     }
 
+    /// The number of events that wait for the rest of their revision.
+    pub(super) fn unfinished_events(&self) -> usize {
+        self.fragments.as_ref().map_or(0, |(_, events)| events.len())
+    }
+
     /// Takes the next message of the stream.
     pub(super) fn receive(&mut self, response: WatchResponse) -> Result<Vec<MirrorChange>, WatchError> {
         let header = response.header.as_ref().ok_or(WatchError::Fault(ProtocolViolation::Malformed))?;
@@ -175,21 +180,8 @@ impl WatchProtocol {
     }
 
     fn events(&mut self, header_revision: i64, events: Vec<Event>) -> Result<Vec<MirrorChange>, ProtocolViolation> {
-        let mut revisions: Vec<(i64, Vec<Event>)> = Vec::new();
-        for event in events {
-            let at = mod_revision(&event);
-            if at > header_revision {
-                return Err(ProtocolViolation::Future);
-            }
-            match revisions.last_mut() {
-                Some((last, _)) if at < *last => return Err(ProtocolViolation::Order),
-                Some((last, same)) if at == *last => same.push(event),
-                _ if at <= 0 => return Err(ProtocolViolation::Malformed),
-                _ => revisions.push((at, vec![event])),
-            }
-        }
         let mut steps = Vec::new();
-        for (at, events) in revisions {
+        for (at, events) in by_revision(header_revision, events)? {
             if self.delivered && at == self.next - 1 && self.watchers == 1 {
                 return Err(ProtocolViolation::Split);
             }
@@ -216,10 +208,33 @@ impl WatchProtocol {
     }
 }
 
+/// Checks the order of events, and groups them by their revision.
+fn by_revision(header_revision: i64, mut events: Vec<Event>) -> Result<Vec<(i64, Vec<Event>)>, ProtocolViolation> {
+    let mut starts: Vec<(i64, usize)> = Vec::new();
+    for (index, at) in events.iter().map(mod_revision).enumerate() {
+        match starts.last() {
+            _ if at > header_revision => return Err(ProtocolViolation::Future),
+            Some((last, _)) if at < *last => return Err(ProtocolViolation::Order),
+            Some((last, _)) if at == *last => {}
+            _ if at <= 0 => return Err(ProtocolViolation::Malformed),
+            _ => starts.push((at, index)),
+        }
+    }
+    // The first revision stays in place, because it may have millions of events from earlier fragments.
+    let mut split = |start| if start == 0 { std::mem::take(&mut events) } else { events.split_off(start) };
+    let mut revisions: Vec<_> = starts.into_iter().rev().map(|(at, start)| (at, split(start))).collect();
+    revisions.reverse();
+    Ok(revisions)
+}
+
 /// Removes the last revision from a fragment's events and returns it, because the next fragment may continue it. All
 /// earlier revisions are complete.
 pub(crate) fn split_unfinished(events: &mut Vec<Event>) -> Vec<Event> {
     let last = events.last().map_or(0, mod_revision);
+    // A revision of many fragments must not be searched and copied for each of them.
+    if events.first().map(mod_revision) == Some(last) {
+        return std::mem::take(events);
+    }
     let whole = events.iter().rposition(|event| mod_revision(event) != last).map_or(0, |before| before + 1);
     events.split_off(whole)
 }
@@ -299,6 +314,17 @@ mod tests {
             follower.receive(response(1, 6, &[event("a", 6)])),
             Err(WatchError::Fault(ProtocolViolation::Malformed))
         );
+    }
+
+    #[test]
+    fn the_events_of_a_long_revision_are_not_copied() {
+        let mut events = vec![event("a", 5), event("b", 5)];
+        let buffer = events.as_ptr();
+        let mut unfinished = split_unfinished(&mut events);
+        assert_eq!((unfinished.as_ptr(), events.capacity()), (buffer, 0));
+        unfinished.push(event("a", 6));
+        let buffer = unfinished.as_ptr();
+        assert_eq!(by_revision(6, unfinished).unwrap()[0].1.as_ptr(), buffer);
     }
 
     #[test]

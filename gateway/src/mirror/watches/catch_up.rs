@@ -14,7 +14,11 @@
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
-use forebay_edge::listener::{MemoryExhausted, MemoryPermit, RequestMemory, ResponseInProgress, SHORT};
+use bytes::Bytes;
+use forebay_edge::{
+    blocking,
+    listener::{MemoryExhausted, MemoryPermit, RequestMemory, ResponseInProgress, SHORT},
+};
 use forebay_keyspace::watch::{Events, FeedItem, FeedRequest};
 use forebay_proto::{
     etcdserverpb::{WatchCreateRequest, WatchResponse},
@@ -325,18 +329,27 @@ impl PrivateWatch {
                 Err(_) => break,
             };
             let memory_permit = open.incoming_permit.take().unwrap_or_default();
-            for fragment in fragments(message) {
-                let Some((response, bytes)) = fragment else { return ReceiveOutcome::Refused };
-                if let Some(received) = self.take(response, bytes, memory_permit.clone()) {
-                    self.prepaid = None;
-                    self.received.push_back(received);
-                }
+            // This message may complete a revision.
+            if blocking::convert(open.bytes + message.len(), || self.take_all(message, &memory_permit)).is_none() {
+                return ReceiveOutcome::Refused;
             }
         }
         ReceiveOutcome::Broken
     }
 
-    /// Processes a message. Returns `None` if there is nothing to deliver yet.
+    /// Queues what a message delivers. Returns `None` if it is malformed.
+    fn take_all(&mut self, message: Bytes, memory_permit: &MemoryPermit) -> Option<()> {
+        for fragment in fragments(message) {
+            let (response, bytes) = fragment?;
+            if let Some(received) = self.take(response, bytes, memory_permit.clone()) {
+                self.prepaid = None;
+                self.received.push_back(received);
+            }
+        }
+        Some(())
+    }
+
+    /// Processes a fragment. Returns `None` if there is nothing to deliver yet.
     fn take(&mut self, response: WatchResponse, bytes: usize, memory_permit: MemoryPermit) -> Option<ReceiveOutcome> {
         let header = response.header.unwrap_or_default();
         if response.canceled {
