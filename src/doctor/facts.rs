@@ -214,8 +214,8 @@ async fn ask_all(targets: &[Target], user: &str) -> Vec<Endpoint> {
             return endpoint;
         }
         api_and_metrics(target, user, &mut endpoint, READS).await;
-        // A port for metrics serves no API at all.
-        if endpoint.why_without_json().is_none() {
+        // A port for metrics serves no API at all, and a load balancer that refuses HTTP/1.1 is a finding already.
+        if endpoint.health.0 == 200 && endpoint.why_without_json().is_none() {
             endpoint.without_grpc = target.why_without_grpc().await;
         }
         match target.get_as_operator("/forebay/v1/top").await {

@@ -88,6 +88,7 @@ impl ServerOptions {
     ) -> Result<ServerConfigs, Error> {
         let provider = self.protocol.provider()?;
         let identity = reload.or_previous(certificates::key_pair(&self.identity, &provider), |old| &old.identity)?;
+        reload.warn_about(&self.identity.certificate);
         let verifier = reload.or_previous(self.client_verifier(&provider, revoked), |old| &old.verifier)?;
         let resolver: Arc<dyn ResolvesServerCert> = Arc::new(SingleCertAndKey::from(Arc::clone(&identity)));
         let mut fast = CryptoProvider::clone(&provider);

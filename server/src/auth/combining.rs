@@ -17,16 +17,18 @@ const INLINE_PERMISSIONS_MAX: usize = 64;
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum CombineQueue {
     Calls,
+    /// Leases would expire behind other calls.
+    Renewals,
     /// All watch streams need a check after a change. Calls must not wait behind them.
     WatchStreams,
 }
 
 #[derive(Debug)]
-pub(super) struct CombineQueues([Arc<Semaphore>; 2]);
+pub(super) struct CombineQueues([Arc<Semaphore>; 3]);
 
 impl Default for CombineQueues {
     fn default() -> CombineQueues {
-        CombineQueues([(); 2].map(|()| Arc::new(Semaphore::new(1))))
+        CombineQueues([(); 3].map(|()| Arc::new(Semaphore::new(1))))
     }
 }
 

@@ -7,6 +7,7 @@ use forebay_proto::{
     Error,
     etcdserverpb::{AuthenticateRequest, InternalAuthenticateRequest, InternalRaftRequest},
 };
+use futures::future::OptionFuture;
 use http::request::Parts;
 use tonic::Status;
 
@@ -46,10 +47,25 @@ impl Member {
     /// Identifies the caller by its credentials, and prepares the checks of its permissions.
     pub(crate) async fn identify(&self, credentials: &Credentials, deadline: Deadline) -> Result<Caller, Status> {
         let caller = self.find_caller(credentials, deadline).await?;
-        if let Some(combining) = self.0.auth.combine_ahead(caller.user(), CombineQueue::Calls) {
-            let _ = combining.await;
-        }
+        OptionFuture::from(self.0.auth.combine_ahead(caller.user(), CombineQueue::Calls)).await;
         Ok(caller)
+    }
+
+    /// Checks that the caller with these credentials may renew a lease.
+    pub(crate) async fn authorize_renewal(
+        &self,
+        credentials: &Credentials,
+        id: i64,
+        deadline: Deadline,
+    ) -> Result<(), Status> {
+        let caller = self.find_caller(credentials, deadline).await?;
+        if !caller.user().is_empty() && self.lessor().keys(id).next().is_some() {
+            OptionFuture::from(self.0.auth.combine_ahead(caller.user(), CombineQueue::Renewals)).await;
+        }
+        Ok(self.auth().authorize(&caller, |rights| {
+            rights.user()?;
+            rights.write_lease(id, &self.lessor())
+        })?)
     }
 
     /// If another member has just assigned the token, this member may first have to apply that entry.

@@ -130,11 +130,7 @@ impl KeepAliveSession {
         let permit = (!self.is_on_leader()).then(|| Arc::clone(&member.0.forwarded_renewals).try_acquire_owned());
         async move {
             let _permit = permit;
-            let caller = member.identify(&credentials, deadline).await?;
-            member.auth().authorize(&caller, |rights| {
-                rights.user()?;
-                rights.write_lease(id, &member.lessor())
-            })?;
+            member.authorize_renewal(&credentials, id, deadline).await?;
             let ttl = member.renew(id, deadline).await?;
             Ok(Box::new(Renewed { response: LeaseKeepAliveResponse { header, id, ttl }, at: Instant::now() }))
         }

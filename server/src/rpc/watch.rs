@@ -124,9 +124,11 @@ async fn revoked(member: Member, owner: Arc<StreamOwner>, mut changes: Receiver<
             std::future::pending::<()>().await;
         }
         let user = owner.granted_rights.lock().rights.as_ref().map(|(user, _)| user.clone()).unwrap_or_default();
-        while let Some(combining) = member.0.auth.combine_ahead(&user, CombineQueue::WatchStreams) {
+        if let Some(combining) = member.0.auth.combine_ahead(&user, CombineQueue::WatchStreams) {
             owner.is_check_pending.store(true, Ordering::Relaxed);
             let _ = combining.await;
+            // The check also covers the changes since then. Waiting again could last as long as a role keeps changing.
+            changes.mark_unchanged();
         }
         if !owner.granted_rights.lock().is_still_allowed(&member) {
             return Status::unavailable(RIGHTS_CHANGED);

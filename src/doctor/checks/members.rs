@@ -126,7 +126,7 @@ pub(super) fn members(facts: &Facts) -> Vec<Finding> {
         let (url, why) = (&endpoint.url, endpoint.without_grpc.as_ref()?);
         let evidence = format!(
             "{url} answers HTTP/1.1 but not gRPC ({why}), so most clients cannot use it; a load balancer must speak \
-             HTTP/2 on both sides"
+             HTTP/2 on both sides, and ports of --listen-client-http-urls never serve gRPC"
         );
         Some(warn("grpc", evidence, facts.access.ctl(url, "endpoint health")))
     }));
