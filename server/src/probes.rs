@@ -30,10 +30,7 @@ impl MemberProbes {
 
 impl Probes for MemberProbes {
     fn alarms(&self) -> Vec<AlarmType> {
-        // Without memory, most calls are refused. As with a full disk quota, `/readyz` passes, so that deletes and
-        // compactions still get through a load balancer.
-        let without_memory = self.member.memory().is_exhausted().then_some(AlarmType::Nospace);
-        self.member.alarms().iter().map(|alarm| alarm.alarm()).chain(without_memory).collect()
+        self.member.alarms().iter().map(|alarm| alarm.alarm()).collect()
     }
 
     fn has_leader(&self) -> bool {

@@ -14,6 +14,7 @@
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 
@@ -459,14 +460,14 @@ impl HubState {
         }
     }
 
-    /// Returns the revision at which a watcher continues in the history, at least `next`. `quiet_from` is set if the
-    /// watcher has just found no change of its range from there to `next`.
-    pub(super) fn skip_quiet(&mut self, entry: u32, epoch: u64, quiet_from: Option<i64>, next: i64) -> i64 {
-        let group = self.index.get_mut(self.entries[entry].group);
-        if let Some(from) = quiet_from.filter(|_| next <= self.published) {
-            group.quiet.get_or_insert_default().add(epoch, from..next);
-        }
-        group.quiet.as_ref().map_or(next, |quiet| quiet.skip(epoch, next))
+    /// Records that the range of a watcher has no change in these revisions.
+    pub(super) fn add_quiet(&mut self, entry: u32, epoch: u64, revisions: Range<i64>) {
+        self.index.get_mut(self.entries[entry].group).quiet.get_or_insert_default().add(epoch, revisions);
+    }
+
+    /// The first revision from `next` on in which the range of a watcher may have a change.
+    pub(super) fn skip_quiet(&self, entry: u32, epoch: u64, next: i64) -> i64 {
+        self.index.get(self.entries[entry].group).quiet.as_ref().map_or(next, |quiet| quiet.skip(epoch, next))
     }
 
     /// Makes an unsynced watcher synced, if it has read all published revisions. `next` is its next revision.

@@ -40,6 +40,8 @@ pub(super) fn watch(member: &Member, request: Request) -> Response {
     // Subscribe before the first watcher is created, so that no change is missed.
     let changes = member.auth().changes();
     let (stopping, revoked) = (member.clone(), revoked(member.clone(), owner.clone(), changes));
+    // With a used-up budget of its task, the stream would not learn of a change before it sends events.
+    let revoked = tokio::task::coop::unconstrained(revoked);
     let ended = async move {
         tokio::select! {
             () = stopping.draining() => Error::Stopped.into(),
@@ -98,9 +100,10 @@ impl GrantedRights {
 
     /// Returns true if the stream may continue.
     fn is_still_allowed(&self, member: &Member) -> bool {
-        // With an old revision, auth changed again in the meantime. The next notification leads to another check.
+        // With an old revision, auth has changed again during the check.
+        let mut checks = std::iter::repeat_with(|| self.authorize(member));
         self.unlisted.is_none_or(|revision| revision == member.auth().revision())
-            && matches!(self.authorize(member), Ok(()) | Err(Error::AuthOldRevision))
+            && checks.find(|checked| *checked != Err(Error::AuthOldRevision)) == Some(Ok(()))
     }
 
     /// Checks that the user still has all listed permissions.

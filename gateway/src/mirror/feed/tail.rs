@@ -255,7 +255,7 @@ impl WatchTail<'_> {
                         for fragment in fragments(message) {
                             let (response, _) = fragment.ok_or(FeedError::Fault(ProtocolViolation::Malformed))?;
                             self.check_replay(&response, &mut is_replay).await?;
-                            let is_long = protocol.unfinished_events() + response.events.len() > INLINE_EVENTS_MAX;
+                            let is_long = protocol.waiting_events() + response.events.len() > INLINE_EVENTS_MAX;
                             let receive = || self.receive(&mut protocol, response, &mut progress_requested);
                             if is_long { blocking::in_place(receive) } else { receive() }?;
                         }

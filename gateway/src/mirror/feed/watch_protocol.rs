@@ -113,9 +113,10 @@ impl WatchProtocol {
         self.parked_bytes
     }
 
-    /// The number of events that wait for the rest of their revision.
-    pub(super) fn unfinished_events(&self) -> usize {
-        self.fragments.as_ref().map_or(0, |(_, events)| events.len())
+    /// The most events that wait for the rest of their revision, or for other watchers.
+    pub(super) fn waiting_events(&self) -> usize {
+        let parked = usize::try_from(self.parked_bytes).unwrap_or(usize::MAX) / size_of::<Event>();
+        parked + self.fragments.as_ref().map_or(0, |(_, events)| events.len())
     }
 
     /// Takes the next message of the stream.

@@ -21,6 +21,9 @@ use crate::watch::{
 /// Maximum capacity of the queue that an idle stream keeps.
 const TAKEN_KEPT: usize = 64;
 
+/// A search of this many changes without an event is remembered for the other watchers of the range.
+const QUIET_CHANGES_MIN: usize = 100;
+
 impl WatchStream {
     /// Takes the items from the mailbox. Call it only when all items taken before are written.
     pub(super) fn take(&mut self) -> bool {
@@ -158,6 +161,9 @@ impl WatchStream {
             return 0;
         }
         let bytes_max = bytes_max(readers, is_past, self.past == HistoryAccess::Paced);
+        // A start that is compacted must end the watcher, even if it has missed nothing.
+        let is_kept = next >= self.shared.history.retained().max(self.shared.history.compacted());
+        let next = if is_kept { self.shared.state.lock().skip_quiet(entry, self.epoch, next) } else { next };
         let slice =
             match read(&*self.shared.history, next, &watcher.span, watcher.wants, watcher.target.prev_kv, bytes_max) {
                 HistoryRead::Slice(slice) => slice,
@@ -191,9 +197,11 @@ impl WatchStream {
         if is_past {
             self.past_bytes += bytes;
         }
-        let quiet_from = (bytes == 0 && watcher.wants == kind::PUT | kind::DELETE).then_some(next);
         let mut hub = self.shared.state.lock();
-        let next = hub.skip_quiet(entry, self.epoch, quiet_from, slice.next);
+        if bytes == 0 && slice.changes >= QUIET_CHANGES_MIN && watcher.wants == kind::PUT | kind::DELETE {
+            hub.add_quiet(entry, self.epoch, next..slice.next);
+        }
+        let next = slice.next;
         let is_synced = hub.splice(entry, next);
         drop(hub);
         if is_synced {

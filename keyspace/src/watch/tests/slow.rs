@@ -192,6 +192,10 @@ fn watchers_of_one_range_search_a_quiet_history_once() {
         assert_eq!(polls.take_while(|polled| *polled != StreamPoll::Idle).count(), expected_polls);
         assert_eq!(revisions(&decode(out)), [changed]);
     }
+    world.store.compact(100);
+    let mut late = world.open();
+    late.watch(from_start);
+    assert_eq!(late.shown(), ["0@0 canceled compacted=100"]);
 }
 
 #[test]
