@@ -1,4 +1,4 @@
-//! Runs long work in code that cannot await it. The other tasks of the runtime's thread move to another thread meanwhile.
+//! Runs long work in code that cannot await it. The thread's other tasks move to another thread meanwhile.
 
 use std::sync::{
     LazyLock,

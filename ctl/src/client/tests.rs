@@ -215,7 +215,8 @@ async fn an_http_error_has_the_code_of_the_go_client_and_only_reads_are_retried(
         let (bad, asked) = balancing(403, body).await;
         assert_eq!(
             put(&client(&[&bad]).await, "").await.expect_err("it is refused").to_string(),
-            "rpc error: code = PermissionDenied desc = unexpected HTTP status code received from server: 403 (Forbidden)"
+            "rpc error: code = PermissionDenied desc = unexpected HTTP status code received from server: 403 \
+             (Forbidden)"
         );
         assert_eq!(asked.load(Ordering::SeqCst), 1);
     }

@@ -6,7 +6,8 @@ use super::{encode::Event, hub::kind_of, interval::Span, values::OwnedEvent};
 use crate::batch::Batch;
 
 /// From this number of changes in one batch on, a waiting response refers to the batch instead of to each version. A
-/// large value costs each watcher time and memory for every change. A small one keeps the batch's other changes in memory.
+/// large value costs each watcher time and memory for every change. A small one keeps the batch's other changes in
+/// memory.
 pub(super) const SHARED_CHANGES_MIN: usize = 4096;
 
 /// Selects the changes that one watcher gets.

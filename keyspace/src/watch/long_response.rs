@@ -164,8 +164,8 @@ impl LongResponse {
         LongStep::Wrote(std::mem::take(&mut self.piece).events)
     }
 
-    /// Records that memory is reserved for the piece. If it has cold values, returns its events, and the piece waits for
-    /// [`LongResponse::set_loaded`].
+    /// Records that memory is reserved for the piece. If it has cold values, returns its events, and the piece waits
+    /// for [`LongResponse::set_loaded`].
     pub(super) fn allow(&mut self) -> Option<Vec<OwnedEvent>> {
         let PieceStage::Waiting = self.stage else { return None };
         if self.piece.cold_len > 0 {

@@ -1,7 +1,7 @@
 //! Combines the permissions of a user's roles on a thread for blocking work, if they are many.
 //!
-//! After a change of a role, each of its users needs this, at 7 µs per permission. On the runtime's threads, a thousand
-//! users would delay all other clients for seconds.
+//! After a change of a role, each of its users needs this, at 7 µs per permission. On the runtime's threads, a
+//! thousand users would delay all other clients for seconds.
 
 use std::sync::Arc;
 

@@ -7,7 +7,6 @@ use forebay_proto::{
     Error,
     etcdserverpb::{AuthenticateRequest, InternalAuthenticateRequest, InternalRaftRequest},
 };
-use futures::future::OptionFuture;
 use http::request::Parts;
 use tonic::Status;
 
@@ -46,9 +45,20 @@ impl Member {
 
     /// Identifies the caller by its credentials, and prepares the checks of its permissions.
     pub(crate) async fn identify(&self, credentials: &Credentials, deadline: Deadline) -> Result<Caller, Status> {
+        self.identify_in(CombineQueue::Calls, credentials, deadline).await
+    }
+
+    async fn identify_in(
+        &self,
+        queue: CombineQueue,
+        credentials: &Credentials,
+        deadline: Deadline,
+    ) -> Result<Caller, Status> {
         let caller = self.find_caller(credentials, deadline).await?;
-        OptionFuture::from(self.0.auth.combine_ahead(caller.user(), CombineQueue::Calls)).await;
-        Ok(caller)
+        let Some(combining) = self.0.auth.combine_ahead(caller.user(), queue) else { return Ok(caller) };
+        let _ = combining.await;
+        // Roles may have changed meanwhile, and a caller of an old auth revision is refused.
+        self.find_caller(credentials, deadline).await
     }
 
     /// Checks that the caller with these credentials may renew a lease.
@@ -58,10 +68,11 @@ impl Member {
         id: i64,
         deadline: Deadline,
     ) -> Result<(), Status> {
-        let caller = self.find_caller(credentials, deadline).await?;
-        if !caller.user().is_empty() && self.lessor().keys(id).next().is_some() {
-            OptionFuture::from(self.0.auth.combine_ahead(caller.user(), CombineQueue::Renewals)).await;
-        }
+        let needs_permissions = self.auth().is_enabled() && self.lessor().keys(id).next().is_some();
+        let caller = match needs_permissions {
+            true => self.identify_in(CombineQueue::Renewals, credentials, deadline).await?,
+            false => self.find_caller(credentials, deadline).await?,
+        };
         Ok(self.auth().authorize(&caller, |rights| {
             rights.user()?;
             rights.write_lease(id, &self.lessor())
