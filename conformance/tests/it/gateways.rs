@@ -358,7 +358,9 @@ async fn a_gateway_is_as_healthy_with_auth_as_without() -> anyhow::Result<()> {
                 sleep(Duration::from_millis(100)).await;
             }
         }
-        // A gateway with an upstream user still learns the version.
+        // A gateway with an upstream user still learns the version. Its first page may be from the moment after etcd's
+        // start in which the storage version is 3.5.
+        let version = Call::get("/version").send(target.client).await?.body_text();
         let asked = Instant::now();
         while page(&with_user, "/version").await? != version {
             ensure!(asked.elapsed() < LIMIT, "the version is not known any more");
