@@ -6,6 +6,7 @@
 //! share the same leases and lease IDs, but a client does not see a lease's keys outside its prefix.
 
 mod messages;
+mod response;
 
 use std::mem;
 
@@ -17,19 +18,14 @@ use forebay_edge::{
 };
 use forebay_policies::{Namespace, Rpc, prefix};
 use forebay_proto::{
-    Error, KeyRange,
+    Error, KeyRange, decode_txn,
     etcdserverpb::{
-        AlarmRequest, Compare, DeleteRangeRequest, DeleteRangeResponse, LeaseTimeToLiveResponse, PutRequest,
-        PutResponse, RangeRequest, RangeResponse, RangeStreamResponse, RequestOp, ResponseOp, TxnRequest, TxnResponse,
-        WatchRequest, WatchResponse, alarm_request::AlarmAction, request_op::Request, response_op::Response,
-        watch_request::RequestUnion,
+        AlarmRequest, Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, WatchRequest,
+        alarm_request::AlarmAction, request_op::Request, watch_request::RequestUnion,
     },
-    mvccpb::KeyValue,
     quotas::HOLD,
-    v3electionpb::{
-        CampaignRequest, CampaignResponse, LeaderKey, LeaderRequest, LeaderResponse, ProclaimRequest, ResignRequest,
-    },
-    v3lockpb::{LockRequest, LockResponse, UnlockRequest},
+    v3electionpb::{CampaignRequest, LeaderKey, LeaderRequest, ProclaimRequest, ResignRequest},
+    v3lockpb::{LockRequest, UnlockRequest},
 };
 use futures::stream;
 use http_body::Frame;
@@ -37,8 +33,7 @@ use http_body_util::StreamBody;
 use prost::Message;
 use tonic::Status;
 
-use self::messages::each_message;
-use crate::request::call::CallFailure;
+use self::{messages::each_message, response::strip_prefix};
 
 /// The part of the key space that a client sees.
 #[derive(Clone)]
@@ -86,7 +81,9 @@ pub(super) fn rewrite_response_body(namespace: Option<ClientNamespace>, rpc: Rpc
     match namespace {
         Some(namespace) => {
             let (memory, may_refuse) = (namespace.memory.clone(), matches!(rpc, Rpc::Range | Rpc::RangeStream));
-            each_message(body, memory, may_refuse, move |message| namespace.rewrite_response(rpc, message))
+            each_message(body, memory, may_refuse, move |message, out| {
+                strip_prefix(&namespace.prefix, rpc, message, out)
+            })
         }
         None => body,
     }
@@ -110,7 +107,11 @@ impl ClientNamespace {
             Rpc::DeleteRange => self.request(message, |this, delete: &mut DeleteRangeRequest| {
                 this.required_pair_in(&mut delete.key, &mut delete.range_end);
             }),
-            Rpc::Txn => self.request(message, Self::txn_in),
+            Rpc::Txn => {
+                let mut txn = decode_txn(message).map_err(grpc::malformed)?;
+                self.txn_in(&mut txn);
+                Ok(txn.encode_to_vec().into())
+            }
             Rpc::Watch => self.request(message, |this, request: &mut WatchRequest| {
                 if let Some(RequestUnion::CreateRequest(create)) = &mut request.request_union {
                     this.pair_in(&mut create.key, &mut create.range_end);
@@ -141,56 +142,12 @@ impl ClientNamespace {
         }
     }
 
-    /// Rewrites a response for the client.
-    fn rewrite_response(&self, rpc: Rpc, message: Bytes) -> Result<Bytes, CallFailure> {
-        match rpc {
-            Rpc::Range => self.response(message, Self::range_out),
-            Rpc::RangeStream => self.response(message, |this, stream: &mut RangeStreamResponse| {
-                stream.range_response.iter_mut().for_each(|range| this.range_out(range));
-            }),
-            Rpc::Put => self.response(message, |this, put: &mut PutResponse| this.records_out(&mut put.prev_kv)),
-            Rpc::DeleteRange => {
-                self.response(message, |this, delete: &mut DeleteRangeResponse| this.records_out(&mut delete.prev_kvs))
-            }
-            Rpc::Txn => self.response(message, Self::txn_out),
-            Rpc::Watch => self.response(message, |this, response: &mut WatchResponse| {
-                for event in &mut response.events {
-                    this.records_out(event.kv.iter_mut().chain(&mut event.prev_kv));
-                }
-            }),
-            Rpc::LeaseTimeToLive => self.response(message, |this, lease: &mut LeaseTimeToLiveResponse| {
-                lease.keys.retain(|key| key.starts_with(&this.prefix));
-                lease.keys.iter_mut().for_each(|key| this.key_out(key));
-            }),
-            Rpc::Lock => self.response(message, |this, lock: &mut LockResponse| this.key_out(&mut lock.key)),
-            Rpc::Campaign => self.response(message, |this, campaign: &mut CampaignResponse| {
-                if let Some(leader) = &mut campaign.leader {
-                    this.key_out(&mut leader.name);
-                    this.key_out(&mut leader.key);
-                }
-            }),
-            Rpc::Leader | Rpc::Observe => {
-                self.response(message, |this, leader: &mut LeaderResponse| this.records_out(&mut leader.kv))
-            }
-            _ => Ok(message),
-        }
-    }
-
     fn request<M: Message + Default>(&self, message: Bytes, edit: fn(&Self, &mut M)) -> Result<Bytes, Status> {
         // A malformed request must not be forwarded. The upstream might be able to read it, and would then not confine
         // the client.
-        let decoded = M::decode(message).map_err(grpc::malformed)?;
-        Ok(self.edited(decoded, edit))
-    }
-
-    fn response<M: Message + Default>(&self, message: Bytes, edit: fn(&Self, &mut M)) -> Result<Bytes, CallFailure> {
-        let decoded = M::decode(message).map_err(|error| CallFailure::Broken(error.into()))?;
-        Ok(self.edited(decoded, edit))
-    }
-
-    fn edited<M: Message>(&self, mut message: M, edit: fn(&Self, &mut M)) -> Bytes {
-        edit(self, &mut message);
-        message.encode_to_vec().into()
+        let mut decoded = M::decode(message).map_err(grpc::malformed)?;
+        edit(self, &mut decoded);
+        Ok(decoded.encode_to_vec().into())
     }
 
     /// Adds the prefix, also to an empty key. etcd accepts one as the start of a watch and as the name of a lock or an
@@ -200,12 +157,6 @@ impl ClientNamespace {
         inner.put_slice(&self.prefix);
         inner.put_slice(key);
         *key = inner.freeze();
-    }
-
-    fn key_out(&self, key: &mut Bytes) {
-        if key.starts_with(&self.prefix) {
-            *key = key.slice(self.prefix.len()..);
-        }
     }
 
     /// Adds the prefix to a key and a range end. A range without end becomes one that ends with the prefix.
@@ -248,26 +199,6 @@ impl ClientNamespace {
     fn leader_in(&self, leader: &mut LeaderKey) {
         self.key_in(&mut leader.name);
         self.key_in(&mut leader.key);
-    }
-
-    fn records_out<'a>(&self, records: impl IntoIterator<Item = &'a mut KeyValue>) {
-        records.into_iter().for_each(|record| self.key_out(&mut record.key));
-    }
-
-    fn range_out(&self, range: &mut RangeResponse) {
-        self.records_out(&mut range.kvs);
-    }
-
-    fn txn_out(&self, txn: &mut TxnResponse) {
-        for ResponseOp { response } in &mut txn.responses {
-            match response {
-                Some(Response::ResponseRange(range)) => self.range_out(range),
-                Some(Response::ResponsePut(put)) => self.records_out(&mut put.prev_kv),
-                Some(Response::ResponseDeleteRange(delete)) => self.records_out(&mut delete.prev_kvs),
-                Some(Response::ResponseTxn(txn)) => self.txn_out(txn),
-                None => {}
-            }
-        }
     }
 }
 
@@ -366,15 +297,13 @@ mod tests {
     }
 
     #[test]
-    fn responses_hide_the_prefix_and_lease_keys_outside_it() {
-        let record = KeyValue { key: "/t1/k".into(), value: "/t1/v".into(), ..Default::default() };
-        let range = RangeResponse { kvs: vec![record], count: 1, ..Default::default() };
-        let outward = confined().rewrite_response(Rpc::Range, range.encode_to_vec().into()).unwrap();
-        let outward = RangeResponse::decode(outward).unwrap();
-        assert_eq!((&outward.kvs[0].key[..], &outward.kvs[0].value[..], outward.count), (&b"k"[..], &b"/t1/v"[..], 1));
-        let lease = LeaseTimeToLiveResponse { keys: vec!["/t1/a".into(), "/t2/b".into()], ..Default::default() };
-        let outward = confined().rewrite_response(Rpc::LeaseTimeToLive, lease.encode_to_vec().into()).unwrap();
-        assert_eq!(LeaseTimeToLiveResponse::decode(outward).unwrap().keys, ["a"]);
+    fn a_txn_may_be_as_deep_as_in_etcd() {
+        let around = |request| TxnRequest { success: vec![RequestOp { request: Some(request) }], ..Default::default() };
+        let nested = |key: &'static str| {
+            let innermost = around(Request::RequestPut(PutRequest { key: key.into(), ..Default::default() }));
+            (1..127).fold(innermost, |inner, _| around(Request::RequestTxn(inner))).encode_to_vec()
+        };
+        assert_eq!(confined().rewrite_request(Rpc::Txn, nested("k").into()).unwrap(), nested("/t1/k"));
     }
 
     #[test]

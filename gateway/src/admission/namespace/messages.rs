@@ -21,12 +21,13 @@ use crate::{admission::WAIT_MAX, request::call::CallFailure};
 const RESERVED_MAX: usize = 32 << 20;
 
 /// Rewrites each message of a response while it passes. A message waits for its memory. If that takes long and
-/// `may_refuse` is set, the response ends with an error.
+/// `may_refuse` is set, the response ends with an error. `rewrite` appends the replacement, or finds the message
+/// malformed.
 pub(crate) fn each_message(
     body: Body,
     memory: RequestMemory,
     may_refuse: bool,
-    rewrite: impl FnMut(Bytes) -> Result<Bytes, CallFailure> + Send + 'static,
+    rewrite: impl FnMut(&[u8], &mut Vec<u8>) -> Option<()> + Send + 'static,
 ) -> Body {
     if http_body::Body::is_end_stream(&body) {
         return body;
@@ -51,7 +52,7 @@ struct MessageRewriter<R> {
     rewrite: R,
 }
 
-impl<R: FnMut(Bytes) -> Result<Bytes, CallFailure>> MessageRewriter<R> {
+impl<R: FnMut(&[u8], &mut Vec<u8>) -> Option<()>> MessageRewriter<R> {
     async fn next(&mut self) -> Result<Option<Frame<Bytes>>, BoxError> {
         loop {
             let len = self.message_len()?;
@@ -95,14 +96,18 @@ impl<R: FnMut(Bytes) -> Result<Bytes, CallFailure>> MessageRewriter<R> {
     /// Takes a complete message from the buffer, and returns its framed replacement.
     fn rewritten(&mut self, len: usize) -> Result<Bytes, CallFailure> {
         self.buffer.advance(PREFIX);
-        let message = self.buffer.split_to(len).freeze();
+        let message = self.buffer.split_to(len);
         let guard = (self.permit.take(), self.source.clone());
         if self.buffer.is_empty() {
             // An empty buffer would keep the memory of the message.
             (self.buffer, self.source) = Default::default();
         }
-        let framed = blocking::convert(len, || (self.rewrite)(message).map(|rewritten| grpc::framed(&rewritten)))?;
-        Ok(if len > SHORT { with_guard(framed, guard) } else { framed })
+        let mut framed = Vec::from(grpc::frame(len));
+        blocking::convert(len, || (self.rewrite)(&message, &mut framed))
+            .ok_or_else(|| CallFailure::Broken("the upstream sent a malformed response".into()))?;
+        let prefix = grpc::prefix(framed.len() - PREFIX);
+        framed[..PREFIX].copy_from_slice(&prefix);
+        Ok(if len > SHORT { with_guard(framed, guard) } else { framed.into() })
     }
 }
 
@@ -117,7 +122,11 @@ mod tests {
         let message = grpc::framed(&vec![7; 1 << 20]);
         let frames: Vec<_> = message.chunks(1 << 14).map(|piece| Frame::data(message.slice_ref(piece))).collect();
         let body = Body::new(StreamBody::new(stream::iter(frames.into_iter().map(Ok::<_, BoxError>))));
-        each_message(body, memory.clone(), true, Ok).frame().await.unwrap().unwrap()
+        let copy = |message: &[u8], out: &mut Vec<u8>| {
+            out.extend_from_slice(message);
+            Some(())
+        };
+        each_message(body, memory.clone(), true, copy).frame().await.unwrap().unwrap()
     }
 
     #[tokio::test(start_paused = true)]
