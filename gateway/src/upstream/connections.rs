@@ -94,21 +94,26 @@ impl ConnectionSet {
     }
 
     /// Reserves a stream on an additional connection for a call that may last. `keeps_alive` is set for calls that
-    /// other calls depend on; they may use more connections.
+    /// other calls depend on; they may use more connections. Other calls stay off their connections, because a member
+    /// serves a connection in one task, and thousands of new lock waiters would hold up a lease's renewal.
     pub(super) fn reserve_stream(&self, keeps_alive: bool) -> Result<ConnectionSlot, StreamUnavailable> {
         let additional = self.additional.load();
         let max = if keeps_alive { ConnectionSet::ADDITIONAL_MAX } else { ADDITIONAL_MAX };
-        for connection in additional.iter().take(max) {
-            if let Some(permit) = StreamPermit::take(connection) {
-                return Ok(ConnectionSlot { connection: Arc::clone(connection), permit: Some(permit) });
-            }
+        let reserve = |connection: &Arc<Connection>| {
+            let permit = StreamPermit::take(connection)?;
+            Some(ConnectionSlot { connection: Arc::clone(connection), permit: Some(permit) })
+        };
+        let usable = || additional.iter().take(max);
+        if let Some(slot) = usable().filter(|connection| connection.claim(keeps_alive)).find_map(reserve) {
+            return Ok(slot);
         }
         if additional.len() >= max {
-            return Err(StreamUnavailable::Exhausted);
+            return usable().find_map(reserve).ok_or(StreamUnavailable::Exhausted);
         }
         self.starved.fetch_add(1, Ordering::Relaxed);
         self.streams_wanted.notify_one();
-        Err(StreamUnavailable::Connecting)
+        // A lease cannot wait for the new connection.
+        usable().filter(|_| keeps_alive).find_map(reserve).ok_or(StreamUnavailable::Connecting)
     }
 
     /// Returns how many connections are needed for the calls that found no free stream, and resets their number.

@@ -125,6 +125,23 @@ async fn at_the_stream_limit_long_calls_are_refused_except_keep_alives() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn other_calls_stay_off_the_connection_of_keep_alives() {
+    let setup = with_streams_max(STREAMS_MAX).await;
+    let _keep_alives = [open(&setup, LEASE_KEEP_ALIVE).await, open(&setup, LEASE_KEEP_ALIVE).await];
+    assert_eq!(setup.fakes[0].open_connections(), 2);
+    let _watches = [open(&setup, WATCH).await, open(&setup, WATCH).await];
+    assert_eq!(setup.fakes[0].open_connections(), 3);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_keep_alive_does_not_wait_for_a_connection_of_its_own() {
+    let setup = with_streams_max(STREAMS_MAX).await;
+    let _watch = open(&setup, WATCH).await;
+    setup.fakes[0].set_shut(true);
+    timeout(Duration::from_millis(10), open(&setup, LEASE_KEEP_ALIVE)).await.expect("it shares the watch's");
+}
+
+#[tokio::test(start_paused = true)]
 async fn connections_that_no_call_needs_any_more_are_closed() {
     let setup = with_streams_max(1).await;
     let watches = [open(&setup, WATCH).await, open(&setup, WATCH).await];

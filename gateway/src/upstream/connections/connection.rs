@@ -2,7 +2,7 @@
 
 use std::{
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicBool, AtomicUsize, Ordering},
     },
     time::Duration,
@@ -38,6 +38,8 @@ pub(crate) struct Connection {
     pub(crate) sender: Sender,
     /// Number of calls that hold a [`StreamPermit`].
     reserved: AtomicUsize,
+    /// Whether the reserved streams are for keep-alives. The first call decides.
+    keeps_alive: OnceLock<bool>,
     has_served: AtomicBool,
     retired: watch::Sender<bool>,
     must_move_client_streams: watch::Sender<bool>,
@@ -68,6 +70,7 @@ impl Connection {
             endpoint,
             sender,
             reserved: AtomicUsize::new(0),
+            keeps_alive: OnceLock::new(),
             has_served: AtomicBool::new(false),
             retired: watch::Sender::new(false),
             must_move_client_streams: watch::Sender::new(false),
@@ -142,6 +145,11 @@ impl Connection {
     /// Returns whether no call has a stream reserved.
     pub(crate) fn is_idle(&self) -> bool {
         self.reserved.load(Ordering::Relaxed) == 0
+    }
+
+    /// Returns whether the connection is for this kind of call. A new one is from now on.
+    pub(super) fn claim(&self, keeps_alive: bool) -> bool {
+        *self.keeps_alive.get_or_init(|| keeps_alive) == keeps_alive
     }
 
     /// Returns how many streams can be reserved.
