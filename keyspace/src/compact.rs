@@ -86,15 +86,7 @@ impl Keyspace {
             return CompactStep::Waiting;
         }
         if !self.leftovers.is_empty() {
-            let leftovers = self.leftovers.drain(..limit.min(self.leftovers.len()));
-            let mut removed: Vec<_> = leftovers
-                .map(|version| {
-                    show(&version);
-                    remove(&mut self.tree, &version)
-                })
-                .collect();
-            removed.sort_unstable();
-            return CompactStep::Removed(removed);
+            return CompactStep::Removed(self.remove_leftovers(limit, show));
         }
         let Compaction { from, revision, cursor, .. } = *compaction;
         // Collect one change more than the limit, to find out if another step is needed.
@@ -127,6 +119,17 @@ impl Keyspace {
         self.shared.forget_below(revision);
         removed.sort_unstable();
         CompactStep::Finished(revision, removed)
+    }
+
+    /// Removes up to `limit` of the versions that a restored file had below its compacted revision.
+    pub(crate) fn remove_leftovers(&mut self, limit: usize, show: &mut dyn FnMut(&Version)) -> Vec<(Revision, bool)> {
+        let leftovers = self.leftovers.drain(..limit.min(self.leftovers.len())).inspect(|version| show(version));
+        let mut removed: Vec<_> = leftovers.map(|version| remove(&mut self.tree, &version)).collect();
+        removed.sort_unstable();
+        if self.leftovers.is_empty() {
+            self.leftovers.shrink_to_fit();
+        }
+        removed
     }
 
     /// The compactions that are not finished, oldest first.

@@ -181,7 +181,8 @@ impl Mirror {
 
     /// Returns true if versions below the window are still in memory.
     pub fn needs_trim(&self) -> bool {
-        self.keyspace.compacting().next().is_some() && self.keyspace.is_published()
+        let keyspace = &self.keyspace;
+        (keyspace.compacting().next().is_some() || !keyspace.leftovers.is_empty()) && keyspace.is_published()
     }
 
     /// Removes some thousand of the versions below the window. Without this, only later events would remove them.

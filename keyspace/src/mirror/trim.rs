@@ -92,9 +92,14 @@ impl WindowTrimmer {
     pub(super) fn step(&self, keyspace: &mut Keyspace, added: usize, mut journal: Option<&mut Journal>) {
         // Each batch can raise the floor once. Process up to two compactions, so that a backlog shrinks.
         for _ in 0..2 {
-            let (removed, is_finished) = match keyspace.compact_step(2 * added + STEP_CHANGES) {
+            let limit = 2 * added + STEP_CHANGES;
+            let (removed, is_finished) = match keyspace.compact_step(limit) {
                 CompactStep::Finished(_, removed) => (removed, true),
                 CompactStep::Removed(removed) => (removed, false),
+                // The gateway was stopped before it had removed these, and the floor may not rise again for long.
+                CompactStep::Idle if !keyspace.leftovers.is_empty() && keyspace.is_published() => {
+                    (keyspace.remove_leftovers(limit, &mut |_| {}), false)
+                }
                 CompactStep::Idle | CompactStep::Waiting => return,
             };
             if let Some(journal) = &mut journal {

@@ -7,11 +7,15 @@ use forebay_proto::{
     etcdserverpb::{RangeRequest, WatchCreateRequest},
     mvccpb::{Event, KeyValue},
 };
+use prost::Message as _;
 
 use super::*;
-use crate::watch::{
-    FeedCommand, StreamPoll,
-    tests::{Client, event, on_all, on_key},
+use crate::{
+    restore::Restore,
+    watch::{
+        FeedCommand, StreamPoll,
+        tests::{Client, event, on_all, on_key},
+    },
 };
 
 const WIDE: WindowLimits = WindowLimits { bytes: 1 << 20, revisions: 1000 };
@@ -218,6 +222,21 @@ fn the_window_keeps_its_limits_and_the_live_records() {
     mirror.keyspace.published().tree.for_each(&mut |chain| versions += chain.versions().count());
     assert!(versions <= 52, "{versions}");
     assert_eq!(mirror.keyspace.compacting().count(), 0);
+}
+
+#[test]
+fn a_resumed_mirror_removes_what_its_file_has_below_the_window() {
+    let mut restore = Restore::new(Some(9));
+    let revision = |main| Revision { main, sub: 0 };
+    for main in 2..=4 {
+        restore.record(revision(main), false, &record("a", "1", 2, main - 1, main).encode_to_vec()).unwrap();
+    }
+    let mut mirror = Mirror::resume(restore.finish(9), Ranges::all(), WIDE, 0);
+    assert!(mirror.needs_trim());
+    mirror.trim();
+    assert!(!mirror.needs_trim());
+    assert_eq!(mirror.take_journal().removed, [(revision(2), false), (revision(3), false)]);
+    assert_eq!(shown(&mirror.reader(), 0).unwrap(), ("a=1@4".to_owned(), 9));
 }
 
 #[test]
