@@ -19,11 +19,8 @@ use crate::{
     tree::Leaf,
 };
 
-/// Up to this number of keys and changes, [`Reader::history_of`] reads the keys instead of the whole history.
-const NARROW_MAX: usize = 256;
-
 /// The cost of reading one key, as a number of changes in the history that could be read instead.
-const KEY_IN_CHANGES: usize = 8;
+pub(crate) const KEY_IN_CHANGES: usize = 8;
 
 /// Number of leaves that one step of [`Reader::for_each_leaf`] visits. Each step uses a fresh view, so that old nodes
 /// are freed soon.
@@ -112,16 +109,17 @@ impl Reader {
     }
 
     /// The changes to the keys of a range from revision `from` to the current one, in one batch. Returns `None` if
-    /// [`Reader::history`] is faster, because the range has many keys or little has changed since `from`.
-    pub fn history_of(&self, range: &KeyRange, from: i64) -> Option<Vec<Arc<Batch>>> {
+    /// [`Reader::history`] is faster, because little has changed since `from`, or the range has more than `keys_max`
+    /// keys or changes.
+    pub fn history_of(&self, range: &KeyRange, from: i64, keys_max: usize) -> Option<Vec<Arc<Batch>>> {
         let published = self.shared.published.load();
         let count = published.tree.count(range, published.revision);
         let revisions = usize::try_from(published.revision.saturating_sub(from)).ok()?;
         let cost = count.saturating_mul(KEY_IN_CHANGES);
-        if count > NARROW_MAX || revisions < cost && !self.has_changes_since(from, cost) {
+        if count > keys_max || revisions < cost && !self.has_changes_since(from, cost) {
             return None;
         }
-        let mut changes = published.tree.changes(range, from, published.revision, NARROW_MAX)?;
+        let mut changes = published.tree.changes(range, from, published.revision, keys_max)?;
         if from <= self.shared.compacted() {
             // A compaction may have removed versions from the tree that the history still has.
             return None;

@@ -78,8 +78,8 @@ impl History for Window {
         self.reader.history(from, max_revisions)
     }
 
-    fn changes_of(&self, range: &KeyRange, from: i64) -> Option<Vec<Arc<Batch>>> {
-        self.reader.history_of(range, from)
+    fn changes_of(&self, range: &KeyRange, from: i64, keys_max: usize) -> Option<Vec<Arc<Batch>>> {
+        self.reader.history_of(range, from, keys_max)
     }
 
     fn cold_values(&self) -> Option<ColdValues> {

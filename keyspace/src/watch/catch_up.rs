@@ -6,9 +6,8 @@ use super::{
     encode::Event,
     event_queue::{EventFilter, SHARED_CHANGES_MIN, SharedEvents},
     history::History,
-    interval::Span,
 };
-use crate::batch::Batch;
+use crate::{batch::Batch, reader::KEY_IN_CHANGES};
 
 /// Maximum number of revisions in one response, as in etcd.
 pub(super) const SLICE_REVISIONS_MAX: usize = 1000;
@@ -24,6 +23,39 @@ const ROUND_BYTES_MAX: usize = 1 << 20;
 
 /// The same limit for [`super::HistoryAccess::Paced`]. A small slice blocks the thread for other calls only briefly.
 const PACED_BYTES_MAX: usize = 256 << 10;
+
+/// A slice without an event ends after this many changes, so that the watcher can try the keys of its range.
+const QUIET_SLICE_CHANGES: usize = 4096;
+
+/// A range of up to this many keys and changes is always read by its keys instead of from the whole history.
+const NARROW_KEYS: usize = 256;
+/// No wider range is read by its keys, because that is done in one step.
+const WIDE_KEYS: usize = 16 << 10;
+
+/// Decides up to which width a watcher's range is read by its keys.
+///
+/// An attempt is wasted if the range has too many keys or changes. So a wider one is made whenever the number of
+/// scanned changes has doubled, and it costs no more than they did.
+#[derive(Default)]
+pub(super) struct ScanCount {
+    changes: u32,
+    at_last_attempt: u32,
+}
+
+impl ScanCount {
+    pub(super) fn add(&mut self, changes: usize) {
+        self.changes = self.changes.saturating_add(u32::try_from(changes).unwrap_or(u32::MAX));
+    }
+
+    /// The most keys of a wider attempt, if one is due.
+    pub(super) fn wide_attempt(&mut self) -> Option<usize> {
+        let keys = self.changes as usize / KEY_IN_CHANGES;
+        (keys >= 2 * NARROW_KEYS && self.changes / 2 >= self.at_last_attempt).then(|| {
+            self.at_last_attempt = self.changes;
+            keys.min(WIDE_KEYS)
+        })
+    }
+}
 
 /// The result of reading the history for one watcher.
 pub(super) enum HistoryRead {
@@ -53,17 +85,17 @@ pub(super) struct HistorySlice {
 
 impl HistorySlice {
     /// The approximate length of the events.
-    pub(super) fn bytes(&self, filter: EventFilter<&Span>) -> usize {
+    pub(super) fn bytes(&self, filter: EventFilter<'_>) -> usize {
         if self.shared.is_some() { self.record_bytes } else { self.events(filter).map(|event| event.len()).sum() }
     }
 
     /// The events before those of [`HistorySlice::shared`].
-    pub(super) fn events(&self, filter: EventFilter<&Span>) -> impl Iterator<Item = Event<'_>> + Clone {
+    pub(super) fn events(&self, filter: EventFilter<'_>) -> impl Iterator<Item = Event<'_>> + Clone {
         self.watched.iter().map(move |&(batch, at)| filter.event(&self.batches[batch as usize], at as usize))
     }
 
     /// The events in the last batch, if they are many.
-    pub(super) fn shared(&self, filter: EventFilter<&Span>) -> Option<SharedEvents> {
+    pub(super) fn shared(&self, filter: EventFilter<'_>) -> Option<SharedEvents> {
         self.shared.clone().map(|(batch, range)| filter.share(&self.batches[batch], range))
     }
 
@@ -89,21 +121,22 @@ pub(super) fn bytes_max(readers: usize, is_past: bool, is_paced: bool) -> usize 
     }
 }
 
-/// Reads the history from revision `next` on, at most `bytes_max`.
+/// Reads the history from revision `next` on, at most `bytes_max`. `wide_keys` is from [`ScanCount::wide_attempt`].
 pub(super) fn read(
     history: &dyn History,
     next: i64,
-    span: &Span,
-    wants: u8,
-    prev_kv: bool,
+    filter: EventFilter<'_>,
     bytes_max: usize,
+    wide_keys: Option<usize>,
 ) -> HistoryRead {
     // Read the current revision before the changes. If there are no changes, the watcher has read everything up to it.
     // Changes that become visible in between are left for the next slice, so that a header is never older than its
     // events.
     let current = history.revision();
     let batches = match next <= current {
-        true => history.changes_of(&span.range(), next).unwrap_or_else(|| history.changes(next, SLICE_REVISIONS_MAX)),
+        true => history
+            .changes_of(&filter.span.range(), next, wide_keys.unwrap_or(NARROW_KEYS))
+            .unwrap_or_else(|| history.changes(next, SLICE_REVISIONS_MAX)),
         false => Vec::new(),
     };
     // Check the limits after reading the changes. They are raised before changes are removed, so no gap is missed.
@@ -117,13 +150,15 @@ pub(super) fn read(
     // Other reads wait while a slice is loaded.
     let bytes_max = bytes_max.min(history.cold_values().map_or_else(|| history.slice_bytes_max(), |_| PACED_BYTES_MAX));
     let mut slice = HistorySlice { next: next.max(current + 1), batches, compacted, ..HistorySlice::default() };
-    let (filter, mut last, mut revisions) = (EventFilter { span, wants, prev_since: None }, 0, 0);
+    let (mut last, mut revisions) = (0, 0);
     'slice: for (batch, number) in slice.batches.iter().zip(0..) {
         let from = batch.changes.len() - batch.since(next).len();
         for (at, change) in batch.changes.iter().enumerate().skip(from) {
             let revision = change.version.mod_revision();
             if revision != last {
-                if revisions == SLICE_REVISIONS_MAX || slice.record_bytes >= bytes_max || revision > current {
+                let is_quiet = slice.watched.is_empty() && slice.changes >= QUIET_SLICE_CHANGES;
+                if revisions == SLICE_REVISIONS_MAX || slice.record_bytes >= bytes_max || is_quiet || revision > current
+                {
                     break 'slice;
                 }
                 revisions += 1;
@@ -131,9 +166,9 @@ pub(super) fn read(
                 last = revision;
             }
             slice.changes += 1;
-            if filter.is_watched(batch, at) {
+            if filter.is_watched(&change.version) {
                 slice.watched.push((number, at as u32));
-                slice.record_bytes += change.event_len(prev_kv);
+                slice.record_bytes += change.event_len(filter.prev_since.is_some());
             }
         }
     }

@@ -3,7 +3,7 @@
 use std::{collections::VecDeque, ops::Range, sync::Arc};
 
 use super::{encode::Event, hub::kind_of, interval::Span, values::OwnedEvent};
-use crate::batch::Batch;
+use crate::{batch::Batch, record::Version};
 
 /// From this number of changes in one batch on, a waiting response refers to the batch instead of to each version. A
 /// large value costs each watcher time and memory for every change. A small one keeps the batch's other changes in
@@ -12,16 +12,15 @@ pub(super) const SHARED_CHANGES_MIN: usize = 4096;
 
 /// Selects the changes that one watcher gets.
 #[derive(Clone, Copy)]
-pub(super) struct EventFilter<S> {
-    pub(super) span: S,
+pub(super) struct EventFilter<'a> {
+    pub(super) span: &'a Span,
     pub(super) wants: u8,
     /// The compacted revision, if the watcher wants `prev_kv`.
     pub(super) prev_since: Option<i64>,
 }
 
-impl EventFilter<&Span> {
-    pub(super) fn is_watched(self, batch: &Batch, at: usize) -> bool {
-        let version = &batch.changes[at].version;
+impl EventFilter<'_> {
+    pub(super) fn is_watched(self, version: &Version) -> bool {
         kind_of(version) & self.wants != 0 && self.span.contains(version.key())
     }
 
@@ -33,13 +32,13 @@ impl EventFilter<&Span> {
 
     /// The events among some changes of a batch.
     pub(super) fn events(self, batch: &Batch, range: Range<usize>) -> impl Iterator<Item = Event<'_>> + Clone {
-        range.filter(move |at| self.is_watched(batch, *at)).map(move |at| self.event(batch, at))
+        range.filter(move |at| self.is_watched(&batch.changes[*at].version)).map(move |at| self.event(batch, at))
     }
 
     /// Refers to the events among some changes of a batch, without visiting them.
     pub(super) fn share(self, batch: &Arc<Batch>, range: Range<usize>) -> SharedEvents {
-        let filter = EventFilter { span: self.span.clone(), wants: self.wants, prev_since: self.prev_since };
-        SharedEvents { batch: batch.clone(), range, filter }
+        let EventFilter { span, wants, prev_since } = self;
+        SharedEvents { batch: batch.clone(), range, span: span.clone(), wants, prev_since }
     }
 }
 
@@ -64,7 +63,10 @@ fn prev_index(batch: &Batch, at: usize, compacted: i64) -> Option<usize> {
 pub(super) struct SharedEvents {
     batch: Arc<Batch>,
     range: Range<usize>,
-    filter: EventFilter<Span>,
+    /// The parts of the watcher's [`EventFilter`].
+    span: Span,
+    wants: u8,
+    prev_since: Option<i64>,
 }
 
 /// The unwritten events of a response, by position. Positions with changes that are not watched have no event.
@@ -88,10 +90,10 @@ impl EventQueue {
         if let Some(event) = self.owned.get(position) {
             return Some(event.borrowed());
         }
-        let SharedEvents { batch, range, filter } = self.shared.as_ref()?;
-        let filter = EventFilter { span: &filter.span, wants: filter.wants, prev_since: filter.prev_since };
+        let &SharedEvents { ref batch, ref range, ref span, wants, prev_since } = self.shared.as_ref()?;
+        let filter = EventFilter { span, wants, prev_since };
         let at = range.start + position - self.owned.len();
-        filter.is_watched(batch, at).then(|| filter.event(batch, at))
+        filter.is_watched(&batch.changes[at].version).then(|| filter.event(batch, at))
     }
 
     /// The events before a position.

@@ -30,8 +30,9 @@ pub trait History: Send + Sync + 'static {
     fn changes(&self, from: i64, max_revisions: usize) -> Vec<Arc<Batch>>;
 
     /// All changes to the keys of a range from revision `from` to the current one. Returns `None` if reading
-    /// [`History::changes`] is faster. The result contains no other keys.
-    fn changes_of(&self, _range: &KeyRange, _from: i64) -> Option<Vec<Arc<Batch>>> {
+    /// [`History::changes`] is faster, or the range has more than `keys_max` keys or changes. The result contains no
+    /// other keys.
+    fn changes_of(&self, _range: &KeyRange, _from: i64, _keys_max: usize) -> Option<Vec<Arc<Batch>>> {
         None
     }
 
@@ -59,8 +60,8 @@ impl History for Reader {
         self.history(from, max_revisions)
     }
 
-    fn changes_of(&self, range: &KeyRange, from: i64) -> Option<Vec<Arc<Batch>>> {
-        self.history_of(range, from)
+    fn changes_of(&self, range: &KeyRange, from: i64, keys_max: usize) -> Option<Vec<Arc<Batch>>> {
+        self.history_of(range, from, keys_max)
     }
 
     fn slice_bytes_max(&self) -> usize {

@@ -21,6 +21,7 @@ use forebay_proto::{Error, KeyRange};
 
 use self::watcher::{PeriodicProgress, SyncState, Watcher};
 use super::{
+    catch_up::ScanCount,
     encode::HeaderBase,
     feed::{FeedCommand, FeedId, FeedItem, Feeds},
     hub::{Hub, RequestedStart, SharedHub, kind},
@@ -220,6 +221,7 @@ impl WatchStream {
             start_revision: request.start_revision,
             created_at: joined.revision,
             periodic_progress: if request.progress_notify { PeriodicProgress::Quiet } else { PeriodicProgress::Off },
+            scanned: ScanCount::default(),
         };
         match sync {
             SyncState::Unsynced { .. } => self.reading.push_back(handle),

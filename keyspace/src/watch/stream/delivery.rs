@@ -9,7 +9,7 @@ use super::{
     watcher::{PeriodicProgress, SyncState},
 };
 use crate::watch::{
-    catch_up::{HistoryRead, bytes_max, read},
+    catch_up::{HistoryRead, ScanCount, bytes_max, read},
     encode::{Event, HeaderBase},
     event_queue::SHARED_CHANGES_MIN,
     feed::{FeedId, FeedItem},
@@ -149,7 +149,7 @@ impl WatchStream {
         }
     }
 
-    /// Reads one slice of the history for the next unsynced watcher. Returns the number of changes read.
+    /// Reads one slice of the history for the next unsynced watcher. Returns the number of changes and keys read.
     pub(super) fn read_next(&mut self, base: &HeaderBase, out: &mut BytesMut) -> usize {
         let readers = self.reading.len();
         let handle = self.reading.pop_front().expect("a reader's turn comes while there are readers");
@@ -162,21 +162,22 @@ impl WatchStream {
         }
         let bytes_max = bytes_max(readers, is_past, self.past == HistoryAccess::Paced);
         // A start that is compacted must end the watcher, even if it has missed nothing.
-        let is_kept = next >= self.shared.history.retained().max(self.shared.history.compacted());
+        let (history, wide_keys) = (&*self.shared.history, watcher.scanned.wide_attempt());
+        let compacted = history.compacted();
+        let is_kept = next >= history.retained().max(compacted);
         let next = if is_kept { self.shared.state.lock().skip_quiet(entry, self.epoch, next) } else { next };
-        let slice =
-            match read(&*self.shared.history, next, &watcher.span, watcher.wants, watcher.target.prev_kv, bytes_max) {
-                HistoryRead::Slice(slice) => slice,
-                HistoryRead::Compacted(compact_revision) => {
-                    self.end(handle, compact_revision);
-                    return 1;
-                }
-                HistoryRead::Outside => {
-                    watcher.sync = SyncState::Fed { entry, next, lasting: false };
-                    self.feeds.get_or_insert_default().begin(handle, watcher.feed_request(next), false);
-                    return 1;
-                }
-            };
+        let slice = match read(history, next, watcher.filter(|| compacted), bytes_max, wide_keys) {
+            HistoryRead::Slice(slice) => slice,
+            HistoryRead::Compacted(compact_revision) => {
+                self.end(handle, compact_revision);
+                return 1;
+            }
+            HistoryRead::Outside => {
+                watcher.sync = SyncState::Fed { entry, next, lasting: false };
+                self.feeds.get_or_insert_default().begin(handle, watcher.feed_request(next), false);
+                return 1;
+            }
+        };
         if self.epoch != self.shared.epoch() {
             // The slice may come from the new history that has replaced the old one.
             return 1;
@@ -205,12 +206,13 @@ impl WatchStream {
         let is_synced = hub.splice(entry, next);
         drop(hub);
         if is_synced {
-            watcher.sync = SyncState::Synced(entry);
+            (watcher.sync, watcher.scanned) = (SyncState::Synced(entry), ScanCount::default());
         } else {
+            watcher.scanned.add(slice.changes);
             watcher.sync = SyncState::Unsynced { entry, next };
             self.reading.push_back(handle);
         }
-        slice.changes.max(1)
+        slice.changes.max(1) + wide_keys.unwrap_or(0)
     }
 
     /// Writes an item from a feed. When the history contains the watcher's next revision, the watcher continues with
@@ -241,8 +243,8 @@ impl WatchStream {
                 // Events at later revisions come from the history.
                 let upto = events.last().min(current);
                 has_skipped = upto < events.last();
-                let shown = events.between(next, upto).iter().filter(|(version, _)| watcher.watches(version));
-                let prev_kv = watcher.target.prev_kv;
+                let (filter, prev_kv) = (watcher.filter(|| self.shared.history.compacted()), watcher.target.prev_kv);
+                let shown = events.between(next, upto).iter().filter(|(version, _)| filter.is_watched(version));
                 let shown = shown.map(|(version, prev)| Event { version, prev: prev.as_ref().filter(|_| prev_kv) });
                 let bytes = shown.clone().map(|event| event.len()).sum();
                 let origin = EventSource::Feed(feed_id);

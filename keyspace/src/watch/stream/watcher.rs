@@ -2,15 +2,7 @@
 
 use forebay_proto::etcdserverpb::{WatchCreateRequest, watch_create_request::FilterType};
 
-use crate::{
-    record::Version,
-    watch::{
-        event_queue::EventFilter,
-        hub::{kind, kind_of},
-        interval::Span,
-        outbox::WatcherOptions,
-    },
-};
+use crate::watch::{catch_up::ScanCount, event_queue::EventFilter, hub::kind, interval::Span, outbox::WatcherOptions};
 
 pub(super) struct Watcher {
     pub(super) target: WatcherOptions,
@@ -22,6 +14,8 @@ pub(super) struct Watcher {
     /// The store's revision when the watcher was created. Revisions up to it count as the past.
     pub(super) created_at: i64,
     pub(super) periodic_progress: PeriodicProgress,
+    /// How much of the history it has read since it was last synced.
+    pub(super) scanned: ScanCount,
 }
 
 /// The source of a watcher's events.
@@ -59,12 +53,8 @@ impl SyncState {
 }
 
 impl Watcher {
-    pub(super) fn watches(&self, version: &Version) -> bool {
-        kind_of(version) & self.wants != 0 && self.span.contains(version.key())
-    }
-
     /// The filter for its events. `compacted` returns the compacted revision.
-    pub(super) fn filter(&self, compacted: impl FnOnce() -> i64) -> EventFilter<&Span> {
+    pub(super) fn filter(&self, compacted: impl FnOnce() -> i64) -> EventFilter<'_> {
         EventFilter { span: &self.span, wants: self.wants, prev_since: self.target.prev_kv.then(compacted) }
     }
 

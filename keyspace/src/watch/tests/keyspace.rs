@@ -118,7 +118,7 @@ fn changes_found_by_key_are_those_that_the_history_has() {
     for (start, end) in [("a", ""), ("a/b", ""), ("a", "b"), ("c", "\0"), ("", "\0"), ("x", ""), ("b", "a")] {
         let range = KeyRange::new(start.into(), end.into());
         for from in 90..=reader.revision() + 1 {
-            let Some(found) = reader.history_of(&range, from) else {
+            let Some(found) = reader.history_of(&range, from, 256) else {
                 by_history += 1;
                 continue;
             };
@@ -179,6 +179,32 @@ fn w5_a_watcher_half_a_million_revisions_behind_catches_up_in_order_and_disturbs
     let revision = last + 1;
     write(&mut keyspace, Some(&hub), &[put("a", "now")]);
     assert_eq!(behind.shown(), [format!("0@{revision} a=now@{revision}")]);
+}
+
+#[test]
+fn a_watcher_of_many_quiet_keys_does_not_scan_the_whole_history() {
+    let mut keyspace = Keyspace::new();
+    let mut txn = keyspace.write();
+    for number in 0..1000 {
+        txn.put(format!("k{number}").as_bytes(), b"v", 0);
+    }
+    txn.end();
+    for revision in 3..=400_000 {
+        let mut txn = keyspace.write();
+        txn.put(if revision == 200_000 { b"k7" } else { b"zz" }, b"v", 0);
+        txn.end();
+        if revision % 1000 == 0 {
+            keyspace.publish();
+        }
+    }
+    let hub = Hub::new(Arc::new(keyspace.reader()), 0);
+    let mut client = Client::new(&hub);
+    client.watch(WatchCreateRequest { start_revision: 3, range_end: "l".into(), ..on_key("k") });
+    let mut out = BytesMut::new();
+    // A poll reads about 16,000 changes.
+    let polls = (0..).take_while(|_| client.poll(&mut out, 1 << 20) != StreamPoll::Idle).count();
+    assert!(polls < 5, "{polls} polls");
+    assert_eq!(decode(out).iter().map(show).collect::<Vec<_>>(), ["0@400000 k7=v@200000"]);
 }
 
 /// Returns a keyspace whose revision 3 has deleted the keys from `k00000` on, and its hub. `before` gets the hub
