@@ -35,7 +35,7 @@ use forebay_edge::{
     listener::{MemoryExhausted, MemoryPermit, RequestMemory},
 };
 
-pub use self::evaluation::{blocking_keys, evaluate_blocking};
+pub use self::evaluation::{blocking_keys, evaluate_blocking, txn_blocking_keys};
 use crate::disk_threads::{self, DiskWork};
 
 /// The field of `RangeResponse` that holds the keys.

@@ -301,7 +301,7 @@ async fn read_values_first(member: &Member, caller: &Caller, txn: &TxnRequest) -
 }
 
 /// Runs the evaluation of a txn on another thread, because its parts together may take long even if each is quick.
-/// `keys` is the sum of [`range::blocking_keys`] over its ranges.
+/// `keys` is from [`range::txn_blocking_keys`].
 async fn off_thread<T: Send + 'static>(
     member: &Member,
     txn: &TxnRequest,
@@ -332,8 +332,7 @@ async fn read(member: &Member, parts: &Parts, txn: TxnRequest, deadline: Deadlin
         OperationCounts::txn(&shared_txn, &result).count(&shared_member.metrics().apply);
         Ok(result)
     };
-    let keys =
-        eval::ranges(&txn).filter_map(|list| range::blocking_keys(list, member.reader())).reduce(u64::saturating_add);
+    let keys = range::txn_blocking_keys(&txn, member.reader());
     let result = off_thread(member, &txn, keys, evaluate).await?.map_err(range::read_error_status)?;
     member.auth().confirm(&caller)?;
     let size = result.encoded_len(&member.header_at(result.revision()));

@@ -2,22 +2,30 @@
 
 use std::sync::LazyLock;
 
-use forebay_keyspace::{RangeSize, Reader, check};
+use bytes::Bytes;
+use forebay_keyspace::{RangeSize, Reader, check, eval};
 use forebay_proto::{
     KeyRange,
     etcdserverpb::{
-        RangeRequest,
+        RangeRequest, TxnRequest,
         range_request::{SortOrder, SortTarget},
     },
 };
-use tokio::{sync::Semaphore, task::JoinError};
+use tokio::{
+    sync::{Mutex, Semaphore},
+    task::JoinError,
+};
 
 /// A range of at most this many keys is read on the thread of its request. A larger one would delay other requests on
 /// that thread, so it is read on a thread for blocking work.
 const INLINE_KEYS: u64 = 10_000;
+/// A txn is always evaluated on a thread for blocking work. Up to this many keys, it need not wait for its turn.
+const QUICK_TXN_KEYS: u64 = 30_000;
 /// The number of keys that all evaluations together collect at a time. Their results count against the memory limit
 /// only afterwards. One list takes half of this at most, so that it does not hold up all others.
 const KEYS_AT_ONCE: u32 = 1_000_000;
+/// The most keys of a range in each queue of waiting evaluations. Larger ranges wait in one more queue.
+const QUEUE_KEYS: [u64; 3] = [30_000, 100_000, 300_000];
 
 /// Returns `None` if a range can be evaluated on the thread of its request, and otherwise about how many keys its
 /// evaluation collects.
@@ -26,14 +34,32 @@ pub fn blocking_keys(request: &RangeRequest, reader: &Reader) -> Option<u64> {
     blocking_keys_by_size(request, || reader.range_size(&range(), request.revision))
 }
 
-fn blocking_keys_by_size(request: &RangeRequest, size: impl FnOnce() -> RangeSize) -> Option<u64> {
+/// Like [`blocking_keys`], for the ranges and comparisons of a read-only txn. Many short ones count as a long one.
+pub fn txn_blocking_keys(txn: &TxnRequest, reader: &Reader) -> Option<u64> {
+    let keys = |key: &Bytes, end: &Bytes| match end.is_empty() {
+        true => 0,
+        false => reader.range_size(&KeyRange::new(key.clone(), end.clone()), 0).keys,
+    };
+    let compared = txn.compare.iter().map(|compare| keys(&compare.key, &compare.range_end));
+    let read = eval::ranges(txn).map(|range| keys(&range.key, &range.range_end).min(collected_max(range)));
+    let visited: u64 = compared.chain(read).sum();
+    let of_long_ranges = eval::ranges(txn).filter_map(|range| blocking_keys(range, reader)).reduce(u64::saturating_add);
+    of_long_ranges.max(Some(visited).filter(|visited| *visited > QUICK_TXN_KEYS))
+}
+
+/// The most keys that a range collects, however many it has.
+fn collected_max(request: &RangeRequest) -> u64 {
     // Other orders apply to all keys of the range, before the limit.
     let is_by_key = request.sort_target() == SortTarget::Key || request.sort_order() == SortOrder::None;
-    let limit = match request.limit {
+    match request.limit {
         _ if request.count_only => 0,
         limit @ 1.. if is_by_key && !check::has_revision_filters(request) => limit.unsigned_abs(),
         _ => u64::MAX,
-    };
+    }
+}
+
+fn blocking_keys_by_size(request: &RangeRequest, size: impl FnOnce() -> RangeSize) -> Option<u64> {
+    let limit = collected_max(request);
     if request.range_end.is_empty() || request.revision == 0 && limit <= INLINE_KEYS {
         return None;
     }
@@ -45,13 +71,17 @@ fn blocking_keys_by_size(request: &RangeRequest, size: impl FnOnce() -> RangeSiz
 ///
 /// At most half of the processors do this work at a time, so that small requests are still served while many clients
 /// read large ranges. Fewer do if the ranges are very large, so that the memory does not grow with the processors.
+/// Ranges of different magnitudes take turns, so that a list does not wait behind a queue of much larger ones.
 pub async fn evaluate_blocking<T: Send + 'static>(
     keys: u64,
     evaluate: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, JoinError> {
     static KEYS: Semaphore = Semaphore::const_new(KEYS_AT_ONCE as usize);
     static PROCESSORS: LazyLock<usize> = LazyLock::new(|| std::thread::available_parallelism().map_or(1, usize::from));
+    static QUEUES: [Mutex<()>; QUEUE_KEYS.len() + 1] = [const { Mutex::const_new(()) }; _];
+    let first_in_queue = QUEUES[QUEUE_KEYS.partition_point(|most| *most < keys)].lock().await;
     let permit = KEYS.acquire_many(share(keys, *PROCESSORS)).await.expect("the semaphore is never closed");
+    drop(first_in_queue);
     tokio::task::spawn_blocking(move || {
         // The permit is held until the evaluation ends, even if the client has gone away.
         let _permit = permit;
@@ -72,6 +102,9 @@ mod tests {
         Arc,
         atomic::{AtomicUsize, Ordering::SeqCst},
     };
+
+    use forebay_keyspace::Keyspace;
+    use forebay_proto::etcdserverpb::{Compare, RequestOp, request_op::Request};
 
     use super::*;
 
@@ -100,12 +133,46 @@ mod tests {
         assert!((1..=(processors / 2).max(1)).contains(&most.load(SeqCst)), "{most:?} at once");
     }
 
+    #[tokio::test]
+    async fn a_list_does_not_wait_behind_all_larger_ones() {
+        let done = Arc::new(AtomicUsize::new(0));
+        let work = |keys| {
+            let done = done.clone();
+            tokio::spawn(evaluate_blocking(keys, move || {
+                std::thread::sleep(std::time::Duration::from_millis(5));
+                done.fetch_add(1, SeqCst)
+            }))
+        };
+        let _large: Vec<_> = (0..100).map(|_| work(500_000)).collect();
+        let done_before = work(50_000).await.unwrap().unwrap();
+        assert!(done_before < 50, "{done_before} larger ones came first");
+    }
+
     #[test]
     fn more_processors_evaluate_more_ranges_at_a_time_but_not_more_keys() {
         let at_once = |keys| [1, 2, 8, 64].map(|processors| KEYS_AT_ONCE / share(keys, processors));
         assert_eq!(at_once(500), [1, 1, 4, 32]);
         assert_eq!(at_once(100_000), [1, 1, 4, 10]);
         assert_eq!(at_once(u64::MAX), [1, 1, 2, 2]);
+    }
+
+    #[test]
+    fn the_comparisons_and_short_ranges_of_a_txn_count_together() {
+        let mut keyspace = Keyspace::new();
+        let mut writes = keyspace.write();
+        for n in 0..INLINE_KEYS {
+            writes.put(&n.to_be_bytes(), b"", 0);
+        }
+        writes.end();
+        keyspace.publish();
+        let of = |compares, ranges, limit| {
+            let compare = Compare { key: "\0".into(), range_end: "\0".into(), ..Default::default() };
+            let range = RequestOp { request: Some(Request::RequestRange(RangeRequest { limit, ..everything() })) };
+            let txn = TxnRequest { compare: vec![compare; compares], success: vec![range; ranges], failure: vec![] };
+            txn_blocking_keys(&txn, &keyspace.reader())
+        };
+        assert_eq!([of(3, 0, 0), of(1, 2, 0), of(0, 100, 1)], [None; 3]);
+        assert_eq!([of(4, 0, 0), of(2, 2, 0), of(0, 4, 0)], [Some(4 * INLINE_KEYS); 3]);
     }
 
     #[test]
