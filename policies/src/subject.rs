@@ -17,7 +17,7 @@ pub const ADMIN_LISTENER: &str = "admin";
 /// let client = Client { common_name: Some("kube-apiserver".into()), ..Client::default() };
 /// assert!(subject.matches(&client) && !subject.matches(&Client::default()));
 /// ```
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Subject {
     Everybody,
     CommonName(TextPattern),
@@ -29,7 +29,7 @@ pub enum Subject {
 }
 
 /// A text that must match completely, or by its beginning.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum TextPattern {
     Exactly(String),
     StartsWith(String),
@@ -146,7 +146,7 @@ impl Client {
 }
 
 /// An IP network, such as `10.0.0.0/8`, or a single address.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Network {
     address: IpAddr,
     /// The length of the network prefix. Invariant: not longer than the address.

@@ -60,7 +60,9 @@ impl PolicyFile {
 
     /// Reads and checks the policy.
     pub fn load(&mut self) -> Result<Policy, PolicyError> {
-        self.parse(read(&self.path))
+        let text = read(&self.path);
+        self.text = Some(comparable(&text));
+        parse(&self.path, text, self.shadow)
     }
 
     /// Reads the file again. Returns `None` if its text has not changed.
@@ -77,19 +79,25 @@ impl PolicyFile {
             reading.await
         };
         let text = text.ok()?;
-        (self.text.as_ref() != Some(&comparable(&text))).then(|| self.parse(text))
-    }
-
-    /// Keeps and checks a text of the file, and logs its warnings.
-    fn parse(&mut self, text: Result<String, PolicyError>) -> Result<Policy, PolicyError> {
-        self.text = Some(comparable(&text));
-        let loaded = file::load(&text?);
-        let loaded = loaded.map_err(|problems| PolicyError::Invalid { path: self.path.clone(), problems })?;
-        for warning in &loaded.warnings {
-            tracing::warn!(policy = %self.path.display(), "{warning}");
+        let found = Some(comparable(&text));
+        if found == self.text {
+            return None;
         }
-        Ok(if self.shadow { loaded.policy.shadowed() } else { loaded.policy })
+        // Checking a thousand rules can take a second, and a runtime with one thread would serve nobody meanwhile.
+        let (path, shadow) = (self.path.clone(), self.shadow);
+        let parsed = task::spawn_blocking(move || parse(&path, text, shadow)).await.ok()?;
+        self.text = found;
+        Some(parsed)
     }
+}
+
+/// Checks a text of the file, and logs its warnings.
+fn parse(path: &Path, text: Result<String, PolicyError>, shadow: bool) -> Result<Policy, PolicyError> {
+    let loaded = file::load(&text?).map_err(|problems| PolicyError::Invalid { path: path.to_owned(), problems })?;
+    for warning in &loaded.warnings {
+        tracing::warn!(policy = %path.display(), "{warning}");
+    }
+    Ok(if shadow { loaded.policy.shadowed() } else { loaded.policy })
 }
 
 fn comparable(text: &Result<String, PolicyError>) -> Result<String, String> {

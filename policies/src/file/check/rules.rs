@@ -2,7 +2,7 @@
 
 use forebay_proto::{methods::Work, suggest};
 
-use super::{CheckPosition, Findings, name, overlap, subjects, unique};
+use super::{CheckPosition, Findings, name, overlap::Coverage, subjects, unique};
 use crate::{
     Limits, Match, Rpc, Scope,
     file::{
@@ -15,6 +15,7 @@ use crate::{
 pub(super) fn check(spec: &Spec, position: &CheckPosition, findings: &mut Findings) {
     let rules = &spec.flow_rules;
     unique(rules.iter().map(|rule| rule.name.as_str()), position, findings);
+    let coverages: Vec<Coverage> = rules.iter().map(|rule| Coverage::of(&rule.matches)).collect();
     for (at, rule) in rules.iter().enumerate() {
         let position = position.index(at);
         name(&rule.name, &position, findings);
@@ -63,11 +64,11 @@ pub(super) fn check(spec: &Spec, position: &CheckPosition, findings: &mut Findin
             );
         }
         // A rule in Shadow mode does not end the search, so it can hide only other rules in Shadow mode.
-        let hidden_by = rules.iter().filter(|earlier| {
+        let mut hidden_by = rules.iter().zip(&coverages).filter(|(earlier, _)| {
             earlier.matching_precedence < rule.matching_precedence
                 && (earlier.mode == Some(Mode::Enforce) || rule.mode == Some(Mode::Shadow))
         });
-        if let Some(earlier) = hidden_by.into_iter().find(|earlier| overlap::covers(&earlier.matches, &rule.matches)) {
+        if let Some((earlier, _)) = hidden_by.find(|(_, coverage)| coverage.covers(&rule.matches)) {
             findings
                 .warn(
                     &position,
