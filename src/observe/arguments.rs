@@ -59,7 +59,7 @@ pub fn flags() -> Vec<Flag<ObserveSettings>> {
         flag("sort", Choice(|s| &mut s.sort, &["load", "req", "obj", "size", "p99"]), "top: the column by which rows are sorted."),
         flag("by", List(|s| &mut s.by), "top: columns by which rows are grouped: client, prefix and rpc.").repeatable(),
         flag("client", Text(|s| &mut s.client), "tap: only this client, or a policy's subject: CN=kube-*."),
-        flag("prefix", Text(|s| &mut s.prefix), "tap: only requests for keys with this prefix."),
+        flag("prefix", Text(|s| &mut s.prefix), "tap: only requests for keys with this prefix, and very large txns."),
         flag("rpc", Text(|s| &mut s.rpc), "tap: only requests of this method."),
         flag("slower", Slot::Duration(|s| &mut s.slower), "tap: only requests that took at least this long."),
     ]
@@ -175,8 +175,10 @@ impl Arguments {
         let is_client = self.client.as_ref().is_none_or(|wanted| text("client") == wanted || is_from(event, wanted));
         let is_rpc = self.rpc.as_ref().is_none_or(|wanted| text("rpc") == wanted);
         let under = self.prefix.as_ref().is_none_or(|prefix| {
-            // The field `key` is escaped, and only the first of the request's keys.
-            text("key").starts_with(&prefix.as_bytes().escape_ascii().to_string()) || touches(&event["request"], prefix)
+            // The field `key` is escaped, and only the first of the request's keys. A large txn comes without the others.
+            text("key").starts_with(&prefix.as_bytes().escape_ascii().to_string())
+                || touches(&event["request"], prefix)
+                || text("rpc") == "Txn" && event["request"].is_null()
         });
         let took = Duration::from_micros(event["tookMicros"].as_u64().unwrap_or(u64::MAX));
         // The requests that were missed may have matched.

@@ -140,6 +140,8 @@ mod tests {
         assert!(!wants(&["--slower", "2ms"]) && !wants(&["--client=other"]) && !wants(&["--rpc=Put"]));
         let filter = Arguments::read(&["--prefix=/ö/".to_owned(), "--rpc=Put".to_owned()]).unwrap();
         assert!(filter.wants(&json!({"key": r"/\xc3\xb6/a", "rpc": "Put"})) && filter.wants(&json!({"missed": 5})));
+        let large_txn = json!({"key": "/other", "rpc": "Txn", "request": null});
+        assert!(Arguments::read(&["--prefix=/t/".to_owned()]).unwrap().wants(&large_txn), "its keys are unknown");
         let under_t =
             |request| Arguments::read(&["--prefix=/t/".to_owned()]).unwrap().wants(&json!({"request": request}));
         // The keys are /t, /u and /t/a.

@@ -13,7 +13,10 @@ use super::{
     request::{self, parse_json},
     table::{Table, bytes, count},
 };
-use crate::flags::{Problem, file::os_text};
+use crate::{
+    flags::{Problem, file::os_text},
+    report::print_error,
+};
 
 /// The table that shows the result of a trial.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -80,10 +83,20 @@ fn missing_facts(policy: &Policy, recording: &Recording) -> Vec<&'static str> {
 }
 
 fn render(comparison: &PolicyComparison, view: TrialView, output: OutputFormat) -> String {
+    if output == OutputFormat::Csv {
+        print_error(&caveats(comparison));
+    }
     match view {
         TrialView::Refusals => render_refusals(comparison, output),
         TrialView::Changes => render_changes(comparison, output),
     }
+}
+
+/// The lines that say what the result does not cover.
+fn caveats(comparison: &PolicyComparison) -> String {
+    let PolicyComparison { left_out, notes, .. } = comparison;
+    let unrecorded = (*left_out > 0).then(|| format!("{left_out} more requests in this period were not recorded\n"));
+    unrecorded.into_iter().chain(notes.iter().map(|note| format!("note: {note}\n"))).collect()
 }
 
 fn render_changes(comparison: &PolicyComparison, output: OutputFormat) -> String {
@@ -97,8 +110,10 @@ fn render_changes(comparison: &PolicyComparison, output: OutputFormat) -> String
     }
     match output {
         OutputFormat::Csv => table.csv(),
-        _ if comparison.changes.is_empty() => "no recent client would notice a change\n".to_owned(),
-        _ => table.to_string(),
+        _ if comparison.changes.is_empty() => {
+            "no recent client would notice a change\n".to_owned() + &caveats(comparison)
+        }
+        _ => table.to_string() + &caveats(comparison),
     }
 }
 
@@ -131,7 +146,7 @@ fn render_refusals(comparison: &PolicyComparison, output: OutputFormat) -> Strin
     if output == OutputFormat::Csv {
         return table.csv();
     }
-    let PolicyComparison { requests, window_seconds, refused_now, refused_then, left_out, .. } = comparison;
+    let PolicyComparison { requests, window_seconds, refused_now, refused_then, .. } = comparison;
     let mut text = format!(
         "{requests} requests in {} since {} UTC: {refused_now} refused now, {refused_then} with this policy\n",
         format_duration(*window_seconds),
@@ -141,12 +156,7 @@ fn render_refusals(comparison: &PolicyComparison, output: OutputFormat) -> Strin
         let more = comparison.shadow_refused_then;
         text += &format!("{more} more if its rules and quotas in Shadow mode were enforced\n");
     }
-    if *left_out > 0 {
-        text += &format!("{left_out} more requests in this period were not recorded\n");
-    }
-    for note in &comparison.notes {
-        text += &format!("note: {note}\n");
-    }
+    text += &caveats(comparison);
     if !comparison.refusals.is_empty() {
         text += &format!("\n{table}");
     }
@@ -180,6 +190,15 @@ mod tests {
         };
         assert_eq!(missing(IdentitySource::UserAgent), 0);
         assert_eq!(missing(IdentitySource::Metadata("x-tenant".to_owned())), 1);
+    }
+
+    #[test]
+    fn a_dry_run_says_what_it_does_not_cover() {
+        let comparison = PolicyComparison { left_out: 5, notes: vec!["why".to_owned()], ..PolicyComparison::default() };
+        assert_eq!(
+            render_changes(&comparison, OutputFormat::Table),
+            "no recent client would notice a change\n5 more requests in this period were not recorded\nnote: why\n"
+        );
     }
 
     #[test]

@@ -2,7 +2,7 @@
 
 use std::{
     cmp::{Ordering, Reverse},
-    collections::{BTreeMap, HashMap},
+    collections::{BTreeMap, HashMap, HashSet},
     time::Duration,
 };
 
@@ -242,7 +242,7 @@ impl PolicyComparison {
             self.refusals.extend(rows.into_iter().chain(others));
         }
         self.refusals.sort_by(RefusalComparison::order);
-        if let Some(more) = cut(&mut self.refusals) {
+        if let Some(more) = cut(&mut self.refusals, |row| &row.client) {
             self.notes.push(format!("{more} more rows of refusals are left out"));
         }
     }
@@ -280,7 +280,7 @@ impl PolicyComparison {
             let by_refusals = b.refused_then.cmp(&a.refused_then);
             by_refusals.then_with(|| (&a.client, &a.prefix, &a.rpc).cmp(&(&b.client, &b.prefix, &b.rpc)))
         });
-        if let Some(more) = cut(&mut self.changes) {
+        if let Some(more) = cut(&mut self.changes, |row| &row.client) {
             self.notes.push(format!("{more} more rows of changes are left out"));
         }
     }
@@ -316,11 +316,15 @@ pub(super) fn is_predictable(reason: &str) -> bool {
     reason == QUOTA || Limit::ALL.iter().any(|limit| limit.name() == reason)
 }
 
-/// Cuts a list that is too long. Returns the number of rows that were removed.
-fn cut<T>(rows: &mut Vec<T>) -> Option<usize> {
-    let more = rows.len().checked_sub(ROWS_MAX).filter(|more| *more > 0);
-    rows.truncate(ROWS_MAX);
-    more
+/// Cuts a list that is too long. The first row of each client stays before any other row, so that a client with many
+/// rows does not hide the others. Returns the number of rows that were removed.
+fn cut<T>(rows: &mut Vec<T>, client: fn(&T) -> &String) -> Option<usize> {
+    let more = rows.len().checked_sub(ROWS_MAX).filter(|more| *more > 0)?;
+    let mut clients = HashSet::new();
+    let (first, later): (Vec<usize>, Vec<usize>) = (0..rows.len()).partition(|at| clients.insert(client(&rows[*at])));
+    let kept: HashSet<usize> = first.into_iter().chain(later).take(ROWS_MAX).collect();
+    *rows = rows.drain(..).enumerate().filter_map(|(at, row)| kept.contains(&at).then_some(row)).collect();
+    Some(more)
 }
 
 fn micros(duration: Duration) -> u64 {
@@ -387,4 +391,18 @@ fn limit_with_value(policy: &Policy, rule: RuleId, limit: Limit) -> String {
         _ => None,
     };
     rate.map_or_else(|| limit.name().to_owned(), |rate| format!("{} {rate}", limit.name()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_client_with_many_rows_does_not_hide_another() {
+        let rows_of = |client: &str, count| vec![client.to_owned(); count];
+        let mut rows = [rows_of("apps", 1_500), rows_of("payments", 2)].concat();
+        assert_eq!(cut(&mut rows, |row| row), Some(502));
+        assert_eq!(rows, [rows_of("apps", 999), rows_of("payments", 1)].concat());
+        assert_eq!(cut(&mut rows, |row| row), None);
+    }
 }
