@@ -5,9 +5,13 @@ use std::{
     io::{BufRead as _, BufReader, Write as _},
     path::Path,
     process::{Child, ChildStdin, ChildStdout, Command, Stdio},
+    thread,
 };
 
 use crate::error::{Context as _, Error, Result};
+
+/// Every pipe takes this much without a reader.
+const PIPE_BYTES_MIN: usize = 4096;
 
 /// A running decoder. When this is dropped, the program's input is closed and its end is awaited.
 #[derive(Debug)]
@@ -40,9 +44,19 @@ impl Decoder {
         let path = Path::new(&self.name);
         let hex: String = data.iter().map(|byte| format!("{byte:02x}")).chain(["\n".to_owned()]).collect();
         let input = self.input.as_mut().expect("invariant: the input is open until the decoder goes");
-        input.write_all(hex.as_bytes()).context("write to the decoder", path)?;
         let mut line = String::new();
-        if self.output.read_line(&mut line).context("read from the decoder", path)? == 0 {
+        let read = if hex.len() <= PIPE_BYTES_MIN {
+            input.write_all(hex.as_bytes()).context("write to the decoder", path)?;
+            self.output.read_line(&mut line)
+        } else {
+            // A program that prints while it reads would wait for us, and we for it.
+            thread::scope(|scope| {
+                let reading = scope.spawn(|| self.output.read_line(&mut line));
+                input.write_all(hex.as_bytes()).context("write to the decoder", path)?;
+                Ok::<_, Error>(reading.join().expect("invariant: reading a line does not panic"))
+            })?
+        };
+        if read.context("read from the decoder", path)? == 0 {
             return Err(Error::refused(format!("the decoder {} ended", self.name)));
         }
         let line = line.trim_end_matches('\n');
@@ -75,6 +89,7 @@ mod tests {
         let mut cat = Decoder::start("cat").unwrap();
         let wrong = "decoder output format is not right, print output anyway".to_owned();
         assert_eq!(cat.decode(b"\x01\xff").unwrap(), (wrong, "01ff".to_owned()));
+        assert_eq!(cat.decode(&vec![0; 1 << 20]).unwrap().1.len(), 2 << 20, "more than the pipes hold");
         let mut sed = Decoder::start("sed -u s/^/OK|/").unwrap();
         assert_eq!(sed.decode(b"a").unwrap(), ("OK".to_owned(), "61".to_owned()));
         assert!(Decoder::start("/nonexistent/decoder").is_err());
