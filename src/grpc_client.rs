@@ -1,6 +1,6 @@
 //! Opens a gRPC connection for the commands that query a member or a gateway, and finds out whether it can be used.
 
-use std::{error::Error as _, sync::Arc, time::Duration};
+use std::{error::Error as _, net::SocketAddr, sync::Arc, time::Duration};
 
 use forebay_gateway::upstream::{self, Address, Connector};
 use forebay_proto::http_error;
@@ -10,19 +10,27 @@ use tonic::{
     transport::{Channel, Endpoint, Error},
 };
 
+/// Connects to one of the IP addresses in `found`. Without any, the endpoint's name is resolved for each connection.
 pub(crate) async fn connect(
     connector: Arc<dyn Connector>,
     address: &Address,
+    found: Option<Vec<SocketAddr>>,
     timeout: Duration,
 ) -> Result<Channel, Error> {
-    // The connector decides where to connect. The URI is used only as the requests' authority.
-    let authority = Endpoint::from_shared(format!("http://{}", address.authority))?;
+    // The connector decides where and how to connect. With https in the first URI, tonic would add TLS of its own.
+    let origin = Endpoint::from_shared(format!("{}://{}", address.scheme, address.authority))?.uri().clone();
+    let endpoint = Endpoint::from_shared(format!("http://{}", address.authority))?.origin(origin);
     let address = address.clone();
     let connect = tower::service_fn(move |_: http::Uri| {
-        let connected = upstream::connect(Arc::clone(&connector), address.clone());
-        async move { connected.await.map(TokioIo::new) }
+        let (connector, address, found) = (Arc::clone(&connector), address.clone(), found.clone());
+        async move {
+            match found {
+                Some(found) => Ok(TokioIo::new(connector.open(&address, found).await?.io)),
+                None => upstream::connect(connector, address).await.map(TokioIo::new),
+            }
+        }
     });
-    authority.connect_timeout(timeout).connect_with_connector(connect).await
+    endpoint.connect_timeout(timeout).connect_with_connector(connect).await
 }
 
 /// Returns the cause if a call has failed because the server speaks no gRPC, or refuses this client's connection.

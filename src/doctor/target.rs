@@ -128,8 +128,9 @@ impl Target {
     pub(super) async fn why_without_grpc(&self) -> Option<String> {
         let Route::Network { address, tls, .. } = &self.route else { return None };
         let connector = connector(tls.as_deref(), "h2").ok()?;
+        let found = self.resolve(address).await.ok()?;
         let call = async {
-            match grpc_client::connect(connector, address, self.timeout).await {
+            match grpc_client::connect(connector, address, Some(found), self.timeout).await {
                 Ok(channel) => {
                     grpc_client::why_unusable(MaintenanceClient::new(channel).status(StatusRequest {}).await.err()?)
                 }

@@ -195,7 +195,7 @@ impl ConnectionSettings {
     }
 
     async fn connect(&self, endpoint: &Address) -> anyhow::Result<Channel> {
-        let connected = grpc_client::connect(self.connector(endpoint)?, endpoint, TIMEOUT).await;
+        let connected = grpc_client::connect(self.connector(endpoint)?, endpoint, None, TIMEOUT).await;
         connected.with_context(|| format!("cannot connect to {endpoint}"))
     }
 

@@ -97,3 +97,22 @@ fn an_interrupted_demo_leaves_no_files_and_no_processes() {
     assert_eq!((members.len(), members.iter().filter(|path| path.exists()).count()), (3, 0));
     assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
 }
+
+#[test]
+fn the_doctor_warns_about_a_port_without_grpc() {
+    let scratch = tempfile::tempdir().unwrap();
+    let dir = scratch.path();
+    let http_only = format!("http://127.0.0.1:{}", free_port());
+    let member = Role::member(dir, &dir.join("data"), "http", &[&format!("--listen-client-http-urls={http_only}")]);
+    // The exit status depends on the load of this machine.
+    let findings = |url: &str| {
+        let doctor = Command::new(program()).args(["doctor", "--endpoints", url]).output().unwrap();
+        String::from_utf8(doctor.stdout).unwrap()
+    };
+    let found = findings(&http_only);
+    assert!(found.contains("answers HTTP/1.1 but not gRPC"), "{found}");
+    drop(member);
+    let member = Role::member(dir, &dir.join("data"), "http", &[]);
+    let found = findings(&format!("http://127.0.0.1:{}", member.port));
+    assert!(found.contains("leader") && !found.contains("not gRPC"), "{found}");
+}

@@ -57,16 +57,22 @@ struct QuotaReport {
     is_denied: bool,
 }
 
+impl QuotaReport {
+    fn confirms(&self, quota: &Quota) -> bool {
+        self.quotas.get(&quota.name) == Some(quota)
+    }
+}
+
 impl UpstreamQuotas {
     /// Returns true if the upstream enforces this quota.
     pub(in crate::admission) fn holds(&self, quota: &Quota) -> bool {
         let report = self.report.load();
-        !report.is_declined && report.quotas.get(&quota.name) == Some(quota)
+        !report.is_declined && report.confirms(quota)
     }
 
     /// Returns true if the upstream enforced this quota when the gateway was last allowed to ask.
     pub(super) fn held_last(&self, quota: &Quota) -> bool {
-        self.report.load().quotas.get(&quota.name) == Some(quota)
+        self.report.load().confirms(quota)
     }
 
     /// Returns true if the upstream enforces a quota of this name, although the policy enforces none.
