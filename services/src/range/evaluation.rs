@@ -11,10 +11,7 @@ use forebay_proto::{
         range_request::{SortOrder, SortTarget},
     },
 };
-use tokio::{
-    sync::{Mutex, Semaphore},
-    task::JoinError,
-};
+use tokio::{sync::Semaphore, task::JoinError};
 
 /// A range of at most this many keys is read on the thread of its request. A larger one would delay other requests on
 /// that thread, so it is read on a thread for blocking work.
@@ -26,6 +23,8 @@ const QUICK_TXN_KEYS: u64 = 30_000;
 const KEYS_AT_ONCE: u32 = 1_000_000;
 /// The most keys of a range in each queue of waiting evaluations. Larger ranges wait in one more queue.
 const QUEUE_KEYS: [u64; 3] = [30_000, 100_000, 300_000];
+/// The keys that one queue may evaluate in a turn, so that a queue of small ranges gets as much time as the others.
+const TURN_KEYS: u64 = 500_000;
 
 /// Returns `None` if a range can be evaluated on the thread of its request, and otherwise about how many keys its
 /// evaluation collects.
@@ -78,10 +77,11 @@ pub async fn evaluate_blocking<T: Send + 'static>(
 ) -> Result<T, JoinError> {
     static KEYS: Semaphore = Semaphore::const_new(KEYS_AT_ONCE as usize);
     static PROCESSORS: LazyLock<usize> = LazyLock::new(|| std::thread::available_parallelism().map_or(1, usize::from));
-    static QUEUES: [Mutex<()>; QUEUE_KEYS.len() + 1] = [const { Mutex::const_new(()) }; _];
-    let first_in_queue = QUEUES[QUEUE_KEYS.partition_point(|most| *most < keys)].lock().await;
+    static QUEUES: [Semaphore; QUEUE_KEYS.len() + 1] = [const { Semaphore::const_new(TURN_KEYS as usize) }; _];
+    let queue = &QUEUES[QUEUE_KEYS.partition_point(|most| *most < keys)];
+    let turn = queue.acquire_many(keys.clamp(INLINE_KEYS, TURN_KEYS) as u32).await;
     let permit = KEYS.acquire_many(share(keys, *PROCESSORS)).await.expect("the semaphore is never closed");
-    drop(first_in_queue);
+    drop(turn);
     tokio::task::spawn_blocking(move || {
         // The permit is held until the evaluation ends, even if the client has gone away.
         let _permit = permit;
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_list_does_not_wait_behind_all_larger_ones() {
+    async fn many_small_lists_pass_many_large_ones() {
         let done = Arc::new(AtomicUsize::new(0));
         let work = |keys| {
             let done = done.clone();
@@ -144,8 +144,12 @@ mod tests {
             }))
         };
         let _large: Vec<_> = (0..100).map(|_| work(500_000)).collect();
-        let done_before = work(50_000).await.unwrap().unwrap();
-        assert!(done_before < 50, "{done_before} larger ones came first");
+        let small: Vec<_> = (0..60).map(|_| work(12_000)).collect();
+        let mut last = 0;
+        for list in small {
+            last = last.max(list.await.unwrap().unwrap());
+        }
+        assert!(last < 60 + 40, "{} large ones came first", last - 59);
     }
 
     #[test]
