@@ -90,13 +90,21 @@ impl ConnectionSet {
         if regular.is_empty() {
             return None;
         }
-        self.reserve_stream(false).ok().or_else(|| Some(ConnectionSlot { connection: Arc::clone(at(0)), permit: None }))
+        self.reserve_stream(false, true)
+            .ok()
+            .or_else(|| Some(ConnectionSlot { connection: Arc::clone(at(0)), permit: None }))
     }
 
     /// Reserves a stream on an additional connection for a call that may last. `keeps_alive` is set for calls that
-    /// other calls depend on; they may use more connections. Other calls stay off their connections, because a member
-    /// serves a connection in one task, and thousands of new lock waiters would hold up a lease's renewal.
-    pub(super) fn reserve_stream(&self, keeps_alive: bool) -> Result<ConnectionSlot, StreamUnavailable> {
+    /// other calls depend on; they may use more connections.
+    ///
+    /// The two kinds of calls have separate connections: a member serves a connection in one task, so thousands of new
+    /// lock waiters would hold up a lease's renewal. With `may_share`, any free stream is better than none.
+    pub(super) fn reserve_stream(
+        &self,
+        keeps_alive: bool,
+        may_share: bool,
+    ) -> Result<ConnectionSlot, StreamUnavailable> {
         let additional = self.additional.load();
         let max = if keeps_alive { ConnectionSet::ADDITIONAL_MAX } else { ADDITIONAL_MAX };
         let reserve = |connection: &Arc<Connection>| {
@@ -112,8 +120,7 @@ impl ConnectionSet {
         }
         self.starved.fetch_add(1, Ordering::Relaxed);
         self.streams_wanted.notify_one();
-        // A lease cannot wait for the new connection.
-        usable().filter(|_| keeps_alive).find_map(reserve).ok_or(StreamUnavailable::Connecting)
+        usable().filter(|_| may_share).find_map(reserve).ok_or(StreamUnavailable::Connecting)
     }
 
     /// Returns how many connections are needed for the calls that found no free stream, and resets their number.

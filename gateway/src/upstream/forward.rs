@@ -60,8 +60,8 @@ const ROUND_PAUSE: Duration = Duration::from_millis(50);
 /// How many times a call is sent while a load balancer reaches no member. The next one may be alive.
 pub(super) const BAD_GATEWAYS_MAX: usize = 6;
 
-/// How long a call waits for a new connection before it also tries other endpoints. A member may serve its old
-/// connections and refuse new ones, for example after its certificate has expired.
+/// How long a call waits for a new connection before it also tries other endpoints and connections. A member may
+/// serve its old connections and refuse new ones, for example after its certificate has expired.
 const CONNECT_LATE: Duration = Duration::from_millis(200);
 
 /// Error text for a call that may last and finds no free stream.
@@ -108,7 +108,8 @@ impl Pool {
         loop {
             let unusable =
                 if read.is_some() { tried } else { pool.with_unusable(method.scope, start_index, tried).await };
-            let slot = match pool.pick_connection(method, is_own, start_index, unusable) {
+            let is_late = waiting_since.is_some_and(|since: Instant| since.elapsed() > CONNECT_LATE);
+            let slot = match pool.pick_connection(method, is_own, is_late, start_index, unusable) {
                 Ok(slot) => slot,
                 Err(reason) => {
                     let wait_max = match reason {
@@ -118,7 +119,7 @@ impl Pool {
                     };
                     let since = *waiting_since.get_or_insert_with(Instant::now);
                     let until = wait_deadline(since, wait_max, call.deadline);
-                    if reason == NoConnection::Stream(StreamUnavailable::Connecting) && since.elapsed() > CONNECT_LATE {
+                    if reason == NoConnection::Stream(StreamUnavailable::Connecting) && is_late {
                         start_index += 1;
                     }
                     if Instant::now() >= until {

@@ -125,20 +125,25 @@ async fn at_the_stream_limit_long_calls_are_refused_except_keep_alives() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn other_calls_stay_off_the_connection_of_keep_alives() {
-    let setup = with_streams_max(STREAMS_MAX).await;
-    let _keep_alives = [open(&setup, LEASE_KEEP_ALIVE).await, open(&setup, LEASE_KEEP_ALIVE).await];
-    assert_eq!(setup.fakes[0].open_connections(), 2);
-    let _watches = [open(&setup, WATCH).await, open(&setup, WATCH).await];
-    assert_eq!(setup.fakes[0].open_connections(), 3);
+async fn keep_alives_and_other_calls_have_separate_connections() {
+    for [first, second] in [[LEASE_KEEP_ALIVE, WATCH], [WATCH, LEASE_KEEP_ALIVE]] {
+        let setup = with_streams_max(STREAMS_MAX).await;
+        let _first = [open(&setup, first).await, open(&setup, first).await];
+        assert_eq!(setup.fakes[0].open_connections(), 2);
+        let _second = [open(&setup, second).await, open(&setup, second).await];
+        sleep(Duration::from_secs(100)).await;
+        assert_eq!(setup.fakes[0].open_connections(), 3, "an unused one would be closed by now");
+    }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_keep_alive_does_not_wait_for_a_connection_of_its_own() {
-    let setup = with_streams_max(STREAMS_MAX).await;
-    let _watch = open(&setup, WATCH).await;
-    setup.fakes[0].set_shut(true);
-    timeout(Duration::from_millis(10), open(&setup, LEASE_KEEP_ALIVE)).await.expect("it shares the watch's");
+async fn keep_alives_and_other_calls_share_a_connection_if_the_member_takes_no_new_one() {
+    for [first, second] in [[LEASE_KEEP_ALIVE, WATCH], [WATCH, LEASE_KEEP_ALIVE]] {
+        let setup = with_streams_max(STREAMS_MAX).await;
+        let _first = open(&setup, first).await;
+        setup.fakes[0].set_shut(true);
+        timeout(Duration::from_millis(300), open(&setup, second)).await.expect(second);
+    }
 }
 
 #[tokio::test(start_paused = true)]

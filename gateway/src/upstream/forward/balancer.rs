@@ -99,11 +99,13 @@ impl PoolState {
         }
     }
 
-    /// Selects an endpoint outside `tried` and a connection to it. The search begins at `start_index`.
+    /// Selects an endpoint outside `tried` and a connection to it. The search begins at `start_index`. A call that
+    /// `is_late` has waited long enough for a connection of its own kind.
     pub(super) fn pick_connection(
         &self,
         method: &Method,
         is_own: bool,
+        is_late: bool,
         start_index: usize,
         mut tried: TriedEndpoints,
     ) -> Result<ConnectionSlot, NoConnection> {
@@ -115,7 +117,7 @@ impl PoolState {
         let (keeps_alive, rank) = (is_own || method.priority == Priority::Reserved, endpoint.present_rank());
         let mut next = Some(endpoint);
         while let Some(endpoint) = next.filter(|endpoint| endpoint.present_rank() == rank) {
-            match endpoint.connections.reserve_stream(keeps_alive) {
+            match endpoint.connections.reserve_stream(keeps_alive, is_late) {
                 Ok(slot) => return Ok(slot),
                 Err(StreamUnavailable::Exhausted) if method.scope == Scope::Cluster => tried.add(endpoint),
                 Err(reason) => return Err(NoConnection::Stream(reason)),

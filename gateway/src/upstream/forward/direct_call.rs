@@ -13,7 +13,7 @@ use crate::{
 /// Sends a call once, on one of this endpoint's connections.
 pub(crate) async fn send_to(endpoint: &Endpoint, call: Call) -> Result<Box<Response>, CallFailure> {
     let slot = if call.method.may_last() {
-        endpoint.connections.reserve_stream(true).ok()
+        endpoint.connections.reserve_stream(true, true).ok()
     } else {
         endpoint.connections.pick()
     };
