@@ -78,7 +78,9 @@ pub mod tap;
 pub mod varint;
 
 pub use error::Error;
-pub use nesting::{NestingError, TXN_DEPTH_MAX, decode_raft_request, decode_txn, each_part, txn_operations};
+pub use nesting::{
+    NestingError, TXN_DEPTH_MAX, decode_raft_request, decode_txn, each_part, encode_txn, txn_operations,
+};
 pub use range::{KeyRange, key_after, prefix_end};
 
 /// The encoded `FileDescriptorSet` of etcd's files, for server reflection.

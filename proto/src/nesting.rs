@@ -1,14 +1,16 @@
-//! Decodes nested txns.
+//! Decodes and encodes nested txns.
 //!
 //! Only txns can be nested in requests. Each level needs two messages: a txn contains operations, and an operation may
 //! be a txn. prost stops at a hundred nested messages in any field. etcd allows as many nested txns as a txn may have
 //! operations, 128 by default. If prost fails, this module first measures the depth without recursion, and then decodes
 //! the txn itself.
 
+use std::mem;
+
 use bytes::Bytes;
 use prost::{
     DecodeError, Message,
-    encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field},
+    encoding::{self, DecodeContext, WireType, decode_key, decode_varint, skip_field},
 };
 
 use crate::etcdserverpb::{Compare, InternalRaftRequest, RequestOp, TxnRequest, request_op::Request};
@@ -40,6 +42,25 @@ pub fn decode_txn(bytes: Bytes) -> Result<TxnRequest, NestingError> {
         depth if depth <= TXN_DEPTH_MAX => Ok(txn(bytes)?),
         depth => Err(NestingError::TooDeep(depth)),
     })
+}
+
+/// Encodes a txn. prost would measure the innermost fields again for each level, which takes seconds at the limits.
+pub fn encode_txn(mut txn: TxnRequest) -> Vec<u8> {
+    let branches =
+        [(txn_field::SUCCESS, mem::take(&mut txn.success)), (txn_field::FAILURE, mem::take(&mut txn.failure))];
+    let mut out = txn.encode_to_vec();
+    for (field, ops) in branches {
+        for op in ops {
+            let Some(Request::RequestTxn(nested)) = op.request else {
+                encoding::message::encode(field, &op, &mut out);
+                continue;
+            };
+            let mut op = Vec::new();
+            encoding::bytes::encode(op_field::TXN, &encode_txn(nested), &mut op);
+            encoding::bytes::encode(field, &op, &mut out);
+        }
+    }
+    out
 }
 
 /// Returns the ranges, puts and deletes of a txn, in both branches and in nested txns. Outer ones come first.
@@ -242,6 +263,7 @@ mod tests {
         for depth in [1, 2, 49, 50, 51, 128, TXN_DEPTH_MAX] {
             let wanted = nested(depth);
             assert_eq!(decode_txn(wanted.encode_to_vec().into()).unwrap(), wanted, "{depth}");
+            assert_eq!(encode_txn(wanted.clone()), wanted.encode_to_vec(), "{depth}");
             let header = Some(RequestHeader { id: 7, ..Default::default() });
             let request = InternalRaftRequest { header, txn: Some(wanted), ..Default::default() };
             assert_eq!(decode_raft_request(request.encode_to_vec().into()).unwrap(), request, "{depth}");

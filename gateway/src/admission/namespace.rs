@@ -18,7 +18,7 @@ use forebay_edge::{
 };
 use forebay_policies::{Namespace, Rpc, prefix};
 use forebay_proto::{
-    Error, KeyRange, decode_txn,
+    Error, KeyRange, decode_txn, encode_txn,
     etcdserverpb::{
         AlarmRequest, Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, WatchRequest,
         alarm_request::AlarmAction, request_op::Request, watch_request::RequestUnion,
@@ -110,7 +110,7 @@ impl ClientNamespace {
             Rpc::Txn => {
                 let mut txn = decode_txn(message).map_err(grpc::malformed)?;
                 self.txn_in(&mut txn);
-                Ok(txn.encode_to_vec().into())
+                Ok(encode_txn(txn).into())
             }
             Rpc::Watch => self.request(message, |this, request: &mut WatchRequest| {
                 if let Some(RequestUnion::CreateRequest(create)) = &mut request.request_union {
