@@ -44,7 +44,10 @@ spec:
       priorityLevel: heartbeats
     - name: events
       matchingPrecedence: 200
-      match: {touching: [/registry/events/], rpcs: [Put, Txn, DeleteRange]}
+      match:
+        subjects: [CN=kube-apiserver-etcd-client, CN=kube-apiserver]
+        touching: [/registry/events/]
+        rpcs: [Put, Txn, DeleteRange]
       distinguishBy: []
       priorityLevel: events
       limits: {requests: 500/s, burst: 2000, txnObjects: 500k}

@@ -181,6 +181,18 @@ fn the_policy_for_kubernetes_limits_long_lists_of_nodes_except_for_api_servers()
     }
 }
 
+#[test]
+fn the_policy_for_kubernetes_limits_txns_of_other_clients_that_touch_events() {
+    use crate::{Client, Cost, Request, Rpc, prefix};
+    let policy = load(Policy::kubernetes_text()).expect("a valid file").policy;
+    let keys = [prefix::range(b"/registry/")];
+    for (client, rule) in [("CN=backup", "others"), ("CN=kube-apiserver", "events")] {
+        let client = Client::default().with(client).expect("a client");
+        let request = Request { keys: &keys, ..Request::new(&client, Rpc::Txn) };
+        assert_eq!(policy.rule(policy.classify(&request, &Cost::predict(&request, None)).rule).name, rule);
+    }
+}
+
 /// The schema must have every key that the types write, and the full file must contain every key of the schema.
 #[test]
 fn the_schema_and_the_types_have_the_same_keys() {
