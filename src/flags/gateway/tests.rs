@@ -28,6 +28,19 @@ fn a_client_url_that_the_tls_flags_do_not_protect_is_reported() {
 }
 
 #[test]
+fn a_port_that_lends_the_gateways_certificate_to_anyone_is_reported() {
+    let reported = |more: &[&str]| {
+        let urls = "--listen-client-urls=https://127.0.0.1:1,https://0.0.0.0:2";
+        let loaded = load(&[&["--endpoints=a:1", urls, "--auto-tls"], more].concat(), &[]);
+        let Ok(Invocation::Run(ready)) = loaded else { panic!("{loaded:?}") };
+        let notices = ready.notices.into_iter().filter(|notice| notice.message.contains("need none"));
+        notices.map(|notice| notice.fields[0].1.clone()).collect::<Vec<_>>()
+    };
+    assert_eq!(reported(&["--cert=c", "--key=k"]), ["https://0.0.0.0:2"]);
+    assert!(reported(&["--cert=c", "--key=k", "--trusted-ca-file=ca"]).is_empty() && reported(&[]).is_empty());
+}
+
+#[test]
 fn a_repeated_list_is_reported() {
     let loaded = load(&["--endpoints=a:1", "--endpoints=b:1", "--log-level=warn", "--log-level=info"], &[]);
     let Ok(Invocation::Run(ready)) = loaded else { panic!("{loaded:?}") };

@@ -1,6 +1,6 @@
 //! The values of the gateway's TLS flags, and their validation.
 
-use std::path::PathBuf;
+use std::{net::IpAddr, path::PathBuf};
 
 use forebay_edge::tls::Protocol;
 
@@ -80,11 +80,17 @@ impl GatewayTlsSettings {
         !self.cacert.is_empty() || !self.cert.is_empty() || self.insecure_skip_verify
     }
 
-    /// Returns log lines about settings that are valid but have no effect.
+    /// Returns log lines about settings that are valid, but have no effect or leave a port open.
     pub(super) fn notices(&self, client_urls: &[Url]) -> Vec<Notice> {
         let text = "this URL has no TLS, so it serves every client, whatever the TLS flags say; write https://";
         let unprotected = client_urls.iter().filter(|url| !url.is_tls() && self.implies_client_tls());
         let mut notices: Vec<_> = unprotected.map(|url| Notice::new(Level::Warn, text).with("url", url)).collect();
+        let text = "the upstream sees the gateway's certificate, but clients of this URL need none; if the upstream \
+                    admits clients by certificate, set --trusted-ca-file and --client-cert-auth here too";
+        let lends_certificate = !self.cert.is_empty() && self.trusted_ca_file.is_empty() && !self.client_cert_auth;
+        let is_remote = |host: &str| host != "localhost" && !host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
+        let open = client_urls.iter().filter(|url| lends_certificate && url.host().is_some_and(is_remote));
+        notices.extend(open.map(|url| Notice::new(Level::Warn, text).with("url", url)));
         let weak = Protocol::weak_suites(&self.cipher_suites);
         notices.extend((!weak.is_empty()).then(|| tls::weak_suites_notice(&weak)));
         notices
