@@ -60,8 +60,8 @@ const ROUND_PAUSE: Duration = Duration::from_millis(50);
 /// How many times a call is sent while a load balancer reaches no member. The next one may be alive.
 pub(super) const BAD_GATEWAYS_MAX: usize = 6;
 
-/// How long a call waits for a new connection before it also tries other endpoints and connections. A member may
-/// serve its old connections and refuse new ones, for example after its certificate has expired.
+/// How long a call waits for a new connection before it also tries other endpoints. A member may serve its old
+/// connections and refuse new ones, for example after its certificate has expired.
 const CONNECT_LATE: Duration = Duration::from_millis(200);
 
 /// Error text for a call that may last and finds no free stream.
@@ -103,13 +103,13 @@ impl Pool {
         let read = if self.may_hedge(method, is_own_call) { upload.take_whole() } else { None };
         upload.rewind();
         let (mut tried, mut learners) = (TriedEndpoints::default(), TriedEndpoints::default());
-        let mut waiting_since = None;
+        let (mut waiting_since, mut connecting_since) = (None, None);
         let (mut failure, mut bad_gateways) = (None, 0);
         loop {
             let unusable =
                 if read.is_some() { tried } else { pool.with_unusable(method.scope, start_index, tried).await };
-            let is_late = waiting_since.is_some_and(|since: Instant| since.elapsed() > CONNECT_LATE);
-            let slot = match pool.pick_connection(method, is_own, is_late, start_index, unusable) {
+            let connecting_for = connecting_since.map(|since: Instant| since.elapsed()).unwrap_or_default();
+            let slot = match pool.pick_connection(method, is_own, connecting_for, start_index, unusable) {
                 Ok(slot) => slot,
                 Err(reason) => {
                     let wait_max = match reason {
@@ -119,8 +119,9 @@ impl Pool {
                     };
                     let since = *waiting_since.get_or_insert_with(Instant::now);
                     let until = wait_deadline(since, wait_max, call.deadline);
-                    if reason == NoConnection::Stream(StreamUnavailable::Connecting) && is_late {
-                        start_index += 1;
+                    if reason == NoConnection::Stream(StreamUnavailable::Connecting) {
+                        connecting_since.get_or_insert_with(Instant::now);
+                        start_index += usize::from(since.elapsed() > CONNECT_LATE);
                     }
                     if Instant::now() >= until {
                         return Err(failure.unwrap_or_else(|| self.never_sent(method, reason)));

@@ -138,11 +138,11 @@ async fn keep_alives_and_other_calls_have_separate_connections() {
 
 #[tokio::test(start_paused = true)]
 async fn keep_alives_and_other_calls_share_a_connection_if_the_member_takes_no_new_one() {
-    for [first, second] in [[LEASE_KEEP_ALIVE, WATCH], [WATCH, LEASE_KEEP_ALIVE]] {
+    for (first, second, millis) in [(LEASE_KEEP_ALIVE, WATCH, 2_100), (WATCH, LEASE_KEEP_ALIVE, 200)] {
         let setup = with_streams_max(STREAMS_MAX).await;
         let _first = open(&setup, first).await;
         setup.fakes[0].set_shut(true);
-        timeout(Duration::from_millis(300), open(&setup, second)).await.expect(second);
+        timeout(Duration::from_millis(millis), open(&setup, second)).await.expect(second);
     }
 }
 

@@ -23,6 +23,11 @@ use crate::upstream::{
     pool::{Pool, PoolState},
 };
 
+/// How long a keep-alive waits for a new connection before it takes a stream beside other calls.
+const KEEP_ALIVE_SHARES_AFTER: Duration = Duration::from_millis(100);
+/// The same for those other calls. With a small value, a burst of them would fill the keep-alives' connection.
+const WAITER_SHARES_AFTER: Duration = Duration::from_secs(2);
+
 /// The endpoints to which a call was already sent, as a bit set of their indexes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct TriedEndpoints(u64);
@@ -99,13 +104,13 @@ impl PoolState {
         }
     }
 
-    /// Selects an endpoint outside `tried` and a connection to it. The search begins at `start_index`. A call that
-    /// `is_late` has waited long enough for a connection of its own kind.
+    /// Selects an endpoint outside `tried` and a connection to it. The search begins at `start_index`. The call has
+    /// waited `connecting_for` for a new connection.
     pub(super) fn pick_connection(
         &self,
         method: &Method,
         is_own: bool,
-        is_late: bool,
+        connecting_for: Duration,
         start_index: usize,
         mut tried: TriedEndpoints,
     ) -> Result<ConnectionSlot, NoConnection> {
@@ -115,9 +120,10 @@ impl PoolState {
             return endpoint.connections.pick().ok_or(NoConnection::Endpoint);
         }
         let (keeps_alive, rank) = (is_own || method.priority == Priority::Reserved, endpoint.present_rank());
+        let may_share = connecting_for > if keeps_alive { KEEP_ALIVE_SHARES_AFTER } else { WAITER_SHARES_AFTER };
         let mut next = Some(endpoint);
         while let Some(endpoint) = next.filter(|endpoint| endpoint.present_rank() == rank) {
-            match endpoint.connections.reserve_stream(keeps_alive, is_late) {
+            match endpoint.connections.reserve_stream(keeps_alive, may_share) {
                 Ok(slot) => return Ok(slot),
                 Err(StreamUnavailable::Exhausted) if method.scope == Scope::Cluster => tried.add(endpoint),
                 Err(reason) => return Err(NoConnection::Stream(reason)),
