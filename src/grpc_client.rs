@@ -10,7 +10,7 @@ use tonic::{
     transport::{Channel, Endpoint, Error},
 };
 
-/// Connects to one of the IP addresses in `found`. Without any, the endpoint's name is resolved for each connection.
+/// Connects to one of the IP addresses in `found`. If that is `None`, each connection resolves the name.
 pub(crate) async fn connect(
     connector: Arc<dyn Connector>,
     address: &Address,
