@@ -1,6 +1,7 @@
 //! Writes the suggested commands. Each works in a shell as it is.
 
-use super::facts::{Access, is_here};
+use super::facts::Access;
+use crate::flags::url::is_here;
 
 /// Quotes a word for the shell, if that is necessary. Names of clients and files may contain anything.
 pub(super) fn shell(word: &str) -> String {

@@ -18,6 +18,7 @@ use super::{
     metrics_page::MetricsPage,
     target::Target,
 };
+use crate::flags::url::is_here;
 
 /// Number of timed reads on each endpoint.
 const READS: usize = 10;
@@ -374,11 +375,6 @@ pub(super) fn host(url: &str) -> &str {
     let rest = url.split_once("://").map_or(url, |(_, rest)| rest);
     let rest = rest.split('/').next().unwrap_or_default();
     rest.rsplit_once(':').map_or(rest, |(host, _)| host).trim_start_matches('[').trim_end_matches(']')
-}
-
-/// Returns true if the host is this machine.
-pub(super) fn is_here(host: &str) -> bool {
-    host == "localhost" || host.parse().is_ok_and(|ip: std::net::IpAddr| ip.is_loopback())
 }
 
 /// Returns this machine's load, if one of the endpoints runs on it.

@@ -264,6 +264,11 @@ fn bad_escape(path: &str) -> Option<&str> {
     })
 }
 
+/// Returns true if the host is this machine.
+pub(crate) fn is_here(host: &str) -> bool {
+    host == "localhost" || host.parse().is_ok_and(|ip: std::net::IpAddr| ip.is_loopback())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

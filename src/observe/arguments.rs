@@ -175,7 +175,7 @@ impl Arguments {
         let is_client = self.client.as_ref().is_none_or(|wanted| text("client") == wanted || is_from(event, wanted));
         let is_rpc = self.rpc.as_ref().is_none_or(|wanted| text("rpc") == wanted);
         let under = self.prefix.as_ref().is_none_or(|prefix| {
-            // The field `key` is escaped, and only the first of the request's keys. A large txn comes without the others.
+            // The field `key` is escaped, and only the first of the request's keys. A large txn lacks the others.
             text("key").starts_with(&prefix.as_bytes().escape_ascii().to_string())
                 || touches(&event["request"], prefix)
                 || text("rpc") == "Txn" && event["request"].is_null()

@@ -1,6 +1,6 @@
 //! The values of the gateway's TLS flags, and their validation.
 
-use std::{net::IpAddr, path::PathBuf};
+use std::path::PathBuf;
 
 use forebay_edge::tls::Protocol;
 
@@ -9,7 +9,7 @@ use crate::{
         Notice, Problem,
         server_config::{TlsFiles, TlsVersion},
         tls,
-        url::Url,
+        url::{Url, is_here},
     },
     logging::Level,
 };
@@ -88,8 +88,7 @@ impl GatewayTlsSettings {
         let text = "the upstream sees the gateway's certificate, but clients of this URL need none; if the upstream \
                     admits clients by certificate, set --trusted-ca-file and --client-cert-auth here too";
         let lends_certificate = !self.cert.is_empty() && self.trusted_ca_file.is_empty() && !self.client_cert_auth;
-        let is_remote = |host: &str| host != "localhost" && !host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
-        let open = client_urls.iter().filter(|url| lends_certificate && url.host().is_some_and(is_remote));
+        let open = client_urls.iter().filter(|url| lends_certificate && url.host().is_some_and(|host| !is_here(host)));
         notices.extend(open.map(|url| Notice::new(Level::Warn, text).with("url", url)));
         let weak = Protocol::weak_suites(&self.cipher_suites);
         notices.extend((!weak.is_empty()).then(|| tls::weak_suites_notice(&weak)));

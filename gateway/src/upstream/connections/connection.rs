@@ -38,7 +38,7 @@ pub(crate) struct Connection {
     pub(crate) sender: Sender,
     /// Number of calls that hold a [`StreamPermit`].
     reserved: AtomicUsize,
-    /// Whether the reserved streams are for keep-alives. The first call decides.
+    /// The kind of the reserved streams: true for keep-alives. The first call sets it.
     keeps_alive: OnceLock<bool>,
     has_served: AtomicBool,
     retired: watch::Sender<bool>,
@@ -147,7 +147,7 @@ impl Connection {
         self.reserved.load(Ordering::Relaxed) == 0
     }
 
-    /// Returns whether the connection is for this kind of call. A new one is from now on.
+    /// Assigns a new connection to this kind of call. Returns false if the connection has the other kind.
     pub(super) fn claim(&self, keeps_alive: bool) -> bool {
         *self.keeps_alive.get_or_init(|| keeps_alive) == keeps_alive
     }

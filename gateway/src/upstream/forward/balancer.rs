@@ -23,7 +23,7 @@ use crate::upstream::{
     pool::{Pool, PoolState},
 };
 
-/// How long a keep-alive waits for a new connection before it takes a stream beside other calls.
+/// The time that a keep-alive waits for a new connection before it takes a stream beside other calls.
 const KEEP_ALIVE_SHARES_AFTER: Duration = Duration::from_millis(100);
 /// The same for those other calls. With a small value, a burst of them would fill the keep-alives' connection.
 const WAITER_SHARES_AFTER: Duration = Duration::from_secs(2);

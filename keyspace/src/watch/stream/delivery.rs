@@ -161,9 +161,9 @@ impl WatchStream {
             return 0;
         }
         let bytes_max = bytes_max(readers, is_past, self.past == HistoryAccess::Paced);
-        // A start that is compacted must end the watcher, even if it has missed nothing.
         let (history, wide_keys) = (&*self.shared.history, watcher.scanned.wide_attempt());
         let compacted = history.compacted();
+        // A start that is compacted must end the watcher, even if it has missed nothing.
         let is_kept = next >= history.retained().max(compacted);
         let next = if is_kept { self.shared.state.lock().skip_quiet(entry, self.epoch, next) } else { next };
         let slice = match read(history, next, watcher.filter(|| compacted), bytes_max, wide_keys) {

@@ -14,7 +14,7 @@ pub(super) struct Watcher {
     /// The store's revision when the watcher was created. Revisions up to it count as the past.
     pub(super) created_at: i64,
     pub(super) periodic_progress: PeriodicProgress,
-    /// How much of the history it has read since it was last synced.
+    /// The changes that it has scanned since it was last synced.
     pub(super) scanned: ScanCount,
 }
 
