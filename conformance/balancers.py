@@ -93,6 +93,7 @@ http {{
   }}
   server {{
     listen 127.0.0.1:{port} http2;
+    keepalive_requests {requests};
     location / {{ grpc_pass grpc://servers; }}
   }}
 }}
@@ -122,7 +123,10 @@ def balancer(kind: str, name: str, port: int, servers: Sequence[int], directory:
     config = work / "config"
     template, line = (HAPROXY, HAPROXY_SERVER) if kind == "haproxy" else (NGINX_CONFIG, NGINX_SERVER)
     lines = "\n".join(line.format(port=server) for server in servers)
-    config.write_text(template.format(port=port, servers=lines, dir=work))
+    # By default, nginx closes a connection after 1,000 requests. A gateway must cope with that; the load's own client
+    # may fail a few calls then, which no restart would explain.
+    requests = 1_000_000_000 if name == "front" else 1_000
+    config.write_text(template.format(port=port, servers=lines, dir=work, requests=requests))
     if kind == "haproxy":
         return Part(f"{name} (haproxy)", ["haproxy", "-db", "-f", config], port, log, signal.SIGUSR1)
     return Part(f"{name} (nginx)", [NGINX, "-p", work, "-e", "stderr", "-c", config], port, log, signal.SIGQUIT)
