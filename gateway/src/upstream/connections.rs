@@ -16,9 +16,12 @@ pub(super) mod keeper;
 pub(super) mod lifecycle;
 mod watchdog;
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicUsize, Ordering},
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering},
+    },
+    time::Duration,
 };
 
 use arc_swap::ArcSwap;
@@ -37,6 +40,34 @@ const ADDITIONAL_MAX: usize = 100;
 /// Further connections for calls that other calls depend on, such as lease keep-alives: a lock is lost if its lease is
 /// not renewed.
 const ADDITIONAL_FOR_KEEP_ALIVES: usize = 10;
+
+/// The kind of a call that may last. Each kind has its own connections: a member serves a connection in one task, so
+/// thousands of new lock waiters would hold up a lease's renewal.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum StreamKind {
+    /// A call that other calls depend on, such as a lease keep-alive.
+    KeepAlive,
+    /// A watch, a lock or an election.
+    Waiter,
+}
+
+impl StreamKind {
+    fn connections_max(self) -> usize {
+        match self {
+            StreamKind::KeepAlive => ConnectionSet::ADDITIONAL_MAX,
+            StreamKind::Waiter => ADDITIONAL_MAX,
+        }
+    }
+
+    /// The time that a call waits for a new connection before it takes a stream beside calls of the other kind.
+    fn shares_after(self) -> Duration {
+        match self {
+            StreamKind::KeepAlive => Duration::from_millis(100),
+            // With a short time, a burst of waiters would fill the keep-alives' connection.
+            StreamKind::Waiter => Duration::from_secs(2),
+        }
+    }
+}
 
 /// Reason why no stream could be reserved for a call that may last.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -90,29 +121,26 @@ impl ConnectionSet {
         if regular.is_empty() {
             return None;
         }
-        self.reserve_stream(false, true)
+        self.reserve_stream(StreamKind::Waiter, Duration::MAX)
             .ok()
             .or_else(|| Some(ConnectionSlot { connection: Arc::clone(at(0)), permit: None }))
     }
 
-    /// Reserves a stream on an additional connection for a call that may last. `keeps_alive` is set for calls that
-    /// other calls depend on; they may use more connections.
-    ///
-    /// The two kinds of calls have separate connections: a member serves a connection in one task, so thousands of new
-    /// lock waiters would hold up a lease's renewal. With `may_share`, any free stream is better than none.
+    /// Reserves a stream on an additional connection for a call that may last. The call has waited `connecting_for`
+    /// for a new connection; `Duration::MAX` stands for a call that cannot wait.
     pub(super) fn reserve_stream(
         &self,
-        keeps_alive: bool,
-        may_share: bool,
+        kind: StreamKind,
+        connecting_for: Duration,
     ) -> Result<ConnectionSlot, StreamUnavailable> {
         let additional = self.additional.load();
-        let max = if keeps_alive { ConnectionSet::ADDITIONAL_MAX } else { ADDITIONAL_MAX };
+        let max = kind.connections_max();
         let reserve = |connection: &Arc<Connection>| {
             let permit = StreamPermit::take(connection)?;
             Some(ConnectionSlot { connection: Arc::clone(connection), permit: Some(permit) })
         };
         let usable = || additional.iter().take(max);
-        if let Some(slot) = usable().filter(|connection| connection.claim(keeps_alive)).find_map(reserve) {
+        if let Some(slot) = usable().filter(|connection| connection.claim(kind)).find_map(reserve) {
             return Ok(slot);
         }
         if additional.len() >= max {
@@ -120,6 +148,7 @@ impl ConnectionSet {
         }
         self.starved.fetch_add(1, Ordering::Relaxed);
         self.streams_wanted.notify_one();
+        let may_share = connecting_for > kind.shares_after();
         usable().filter(|_| may_share).find_map(reserve).ok_or(StreamUnavailable::Connecting)
     }
 

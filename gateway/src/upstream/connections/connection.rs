@@ -11,7 +11,7 @@ use std::{
 use forebay_http2::client::{self, ClientSettings, Sender};
 use tokio::{sync::watch, time};
 
-use super::host::UpstreamHost;
+use super::{StreamKind, host::UpstreamHost};
 use crate::upstream::{
     Io, OpenedStream,
     config::{KEEPALIVE_MIN, PoolConfig, STREAM_WINDOW},
@@ -38,8 +38,8 @@ pub(crate) struct Connection {
     pub(crate) sender: Sender,
     /// Number of calls that hold a [`StreamPermit`].
     reserved: AtomicUsize,
-    /// The kind of the reserved streams: true for keep-alives. The first call sets it.
-    keeps_alive: OnceLock<bool>,
+    /// The kind of the reserved streams. The first call sets it.
+    stream_kind: OnceLock<StreamKind>,
     has_served: AtomicBool,
     retired: watch::Sender<bool>,
     must_move_client_streams: watch::Sender<bool>,
@@ -70,7 +70,7 @@ impl Connection {
             endpoint,
             sender,
             reserved: AtomicUsize::new(0),
-            keeps_alive: OnceLock::new(),
+            stream_kind: OnceLock::new(),
             has_served: AtomicBool::new(false),
             retired: watch::Sender::new(false),
             must_move_client_streams: watch::Sender::new(false),
@@ -148,8 +148,8 @@ impl Connection {
     }
 
     /// Assigns a new connection to this kind of call. Returns false if the connection has the other kind.
-    pub(super) fn claim(&self, keeps_alive: bool) -> bool {
-        *self.keeps_alive.get_or_init(|| keeps_alive) == keeps_alive
+    pub(super) fn claim(&self, kind: StreamKind) -> bool {
+        *self.stream_kind.get_or_init(|| kind) == kind
     }
 
     /// Returns how many streams can be reserved.

@@ -14,7 +14,7 @@ use tokio::time::{self, Instant};
 
 use crate::upstream::{
     EndpointRank,
-    connections::{StreamUnavailable, connection::ConnectionSlot},
+    connections::{StreamKind, StreamUnavailable, connection::ConnectionSlot},
     endpoint::Endpoint,
     health::{
         leader_check::{leader_report, may_send_unchecked},
@@ -22,11 +22,6 @@ use crate::upstream::{
     },
     pool::{Pool, PoolState},
 };
-
-/// The time that a keep-alive waits for a new connection before it takes a stream beside other calls.
-const KEEP_ALIVE_SHARES_AFTER: Duration = Duration::from_millis(100);
-/// The same for those other calls. With a small value, a burst of them would fill the keep-alives' connection.
-const WAITER_SHARES_AFTER: Duration = Duration::from_secs(2);
 
 /// The endpoints to which a call was already sent, as a bit set of their indexes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -119,11 +114,12 @@ impl PoolState {
         if !method.may_last() {
             return endpoint.connections.pick().ok_or(NoConnection::Endpoint);
         }
-        let (keeps_alive, rank) = (is_own || method.priority == Priority::Reserved, endpoint.present_rank());
-        let may_share = connecting_for > if keeps_alive { KEEP_ALIVE_SHARES_AFTER } else { WAITER_SHARES_AFTER };
+        let kind =
+            if is_own || method.priority == Priority::Reserved { StreamKind::KeepAlive } else { StreamKind::Waiter };
+        let rank = endpoint.present_rank();
         let mut next = Some(endpoint);
         while let Some(endpoint) = next.filter(|endpoint| endpoint.present_rank() == rank) {
-            match endpoint.connections.reserve_stream(keeps_alive, may_share) {
+            match endpoint.connections.reserve_stream(kind, connecting_for) {
                 Ok(slot) => return Ok(slot),
                 Err(StreamUnavailable::Exhausted) if method.scope == Scope::Cluster => tried.add(endpoint),
                 Err(reason) => return Err(NoConnection::Stream(reason)),

@@ -1,5 +1,7 @@
 //! Sends a call to one particular endpoint, without a retry.
 
+use std::time::Duration;
+
 use forebay_edge::{Body, Request, Response, grpc};
 use forebay_proto::methods::Method;
 use http::{HeaderValue, header::CONTENT_TYPE};
@@ -7,13 +9,17 @@ use http::{HeaderValue, header::CONTENT_TYPE};
 use super::{exchange::exchange, upload::Upload};
 use crate::{
     request::call::{Call, CallFailure},
-    upstream::{EndpointRank, connections::connection::ConnectionSlot, endpoint::Endpoint},
+    upstream::{
+        EndpointRank,
+        connections::{StreamKind, connection::ConnectionSlot},
+        endpoint::Endpoint,
+    },
 };
 
 /// Sends a call once, on one of this endpoint's connections.
 pub(crate) async fn send_to(endpoint: &Endpoint, call: Call) -> Result<Box<Response>, CallFailure> {
     let slot = if call.method.may_last() {
-        endpoint.connections.reserve_stream(true, true).ok()
+        endpoint.connections.reserve_stream(StreamKind::KeepAlive, Duration::MAX).ok()
     } else {
         endpoint.connections.pick()
     };
