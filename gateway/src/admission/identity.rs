@@ -76,6 +76,11 @@ impl IdentityRules {
         self.metadata.clone().unwrap_or(CLIENT)
     }
 
+    /// The client's address, if a trusted proxy has passed it on in `X-Forwarded-For`.
+    pub(crate) fn forwarded_address(&self, client: &Client) -> Option<IpAddr> {
+        client.metadata.as_deref().filter(|_| self.metadata_key() == FORWARDED_FOR)?.parse().ok()
+    }
+
     fn trusts(&self, peer: Option<IpAddr>) -> bool {
         peer.is_some_and(|peer| self.trusted.iter().any(|network| network.contains(peer)))
     }

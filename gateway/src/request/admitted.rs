@@ -66,7 +66,8 @@ impl AdmittedRequest {
     /// Returns the address and user name of a login; `None` if the request is not a login.
     pub(crate) fn login(&self) -> Option<(IpAddr, &[u8])> {
         let user = self.summary.as_ref()?.user.as_deref()?;
-        Some((self.client.peer.unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED)), user))
+        let address = self.policy.identity_rules.forwarded_address(&self.client).or(self.client.peer);
+        Some((address.unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED)), user))
     }
 
     /// Decodes the request, if it is a txn.

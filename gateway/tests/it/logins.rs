@@ -17,9 +17,16 @@ use crate::{
 };
 
 async fn log_in(setup: &Setup, address: &str, user: &str) -> CallResult {
+    log_in_with(setup, address, user, &[]).await
+}
+
+async fn log_in_with(setup: &Setup, address: &str, user: &str, metadata: &[(&'static str, &str)]) -> CallResult {
     let login = AuthenticateRequest { name: user.into(), password: "guess".into() };
     let mut request = request(AUTHENTICATE, login.encode_to_vec());
     request.extensions_mut().insert(Peer { address: SocketAddr::new(address.parse().unwrap(), 1) });
+    for (key, value) in metadata {
+        request.headers_mut().insert(*key, value.parse().unwrap());
+    }
     call(&setup.gateway.api(), request).await
 }
 
@@ -52,6 +59,26 @@ async fn h10_password_guessing_is_limited_before_it_reaches_the_upstream() {
     assert_eq!(log_in(&setup, "192.0.2.1", "alice").await.status().0, 0);
     sleep(Duration::from_secs(1)).await;
     assert_eq!(log_in(&setup, "192.0.2.1", "root").await.status().0, 0, "one more, a second later");
+}
+
+#[tokio::test(start_paused = true)]
+async fn h10_guesses_count_for_the_address_that_a_trusted_proxy_passes_on() {
+    const PROXY: &str = "10.0.0.5";
+    for (key, peer, tells_clients_apart) in
+        [("x-forwarded-for", PROXY, true), ("x-forwarded-for", "10.0.0.6", false), ("x-client", PROXY, false)]
+    {
+        let setup = Setup::new(1).await;
+        let spec = format!("{{identity: ['metadata:{key}', peerIP], trustedPeers: [{PROXY}/32]}}");
+        let text = format!("apiVersion: forebay.dev/v1beta1\nkind: TrafficPolicy\nspec: {spec}");
+        setup.gateway.admission().set_policy(forebay_policies::file::load(&text).unwrap().policy);
+        let log_in_from = async |client| log_in_with(&setup, peer, "root", &[(key, client)]).await.status();
+        for _ in 0..10 {
+            setup.fakes[0].then(FakeAction::Status(3, Error::AuthFailed.message()));
+            assert_eq!(log_in_from("192.0.2.1").await, status_of(Error::AuthFailed));
+        }
+        assert_eq!(log_in_from("192.0.2.1").await, status_of(Error::TooManyRequests));
+        assert_eq!(log_in_from("192.0.2.2").await.0 == 0, tells_clients_apart, "{key} from {peer}");
+    }
 }
 
 #[tokio::test(start_paused = true)]
