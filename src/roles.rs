@@ -22,7 +22,8 @@ use forebay_edge::{
     tls::{Acceptor, ClientOptions},
 };
 use forebay_gateway::{
-    AdminToken, Admission, AdmissionConfig, Config, Gateway, GatewayProbes, Metrics, PolicyFile, PoolConfig, Upstream,
+    AdminToken, Admission, AdmissionConfig, Config, Gateway, GatewayProbes, Metrics, PolicyFile, PolicyOptions,
+    PoolConfig, Upstream,
     upstream::{Address, Pool},
 };
 use forebay_policies::Policy;
@@ -65,7 +66,10 @@ pub enum RoleExit {
 
 /// Runs the bundled server and the gateway in one process.
 pub async fn up(config: ServerConfig) -> anyhow::Result<RoleExit> {
-    let mut file = config.policy.clone().map(|path| PolicyFile::new(path, false));
+    let client_urls = config.listen_client_urls.iter().chain(&config.listen_client_http_urls);
+    let lacks_client_certificates = !tls::verifies_clients(&config.client_tls, client_urls);
+    let options = PolicyOptions { lacks_client_certificates, ..PolicyOptions::default() };
+    let mut file = config.policy.clone().map(|path| PolicyFile::new(path, options));
     let StartedMember { member, registry, bound, tls, limits } = start_member(&config).await?;
     let gateway_config = Config {
         max_message_bytes: member.config().max_message_bytes(),
@@ -122,7 +126,7 @@ pub async fn up(config: ServerConfig) -> anyhow::Result<RoleExit> {
 /// Runs the bundled server alone.
 pub async fn server(config: ServerConfig) -> anyhow::Result<RoleExit> {
     let StartedMember { member, registry, bound, tls, limits } = start_member(&config).await?;
-    let file = config.policy.clone().map(|path| PolicyFile::new(path, false));
+    let file = config.policy.clone().map(|path| PolicyFile::new(path, PolicyOptions::default()));
     let http = settings::member_http(&config);
     let syncing_quotas = match file {
         Some(mut file) => {
@@ -174,7 +178,12 @@ pub async fn gateway(config: GatewayConfig) -> anyhow::Result<RoleExit> {
     settings::warn_beyond_machine(&config);
     let registry = registry(config.backups.as_deref())?;
     let metrics = Metrics::new(&registry)?;
-    let mut file = config.policy.clone().map(|path| PolicyFile::new(path, config.shadow));
+    let options = PolicyOptions {
+        shadow: config.shadow,
+        namespace: config.namespace.clone(),
+        lacks_client_certificates: !tls::verifies_clients(&config.tls.clients, &config.listen_client_urls),
+    };
+    let mut file = config.policy.clone().map(|path| PolicyFile::new(path, options));
     let gateway_config = Config {
         advertise_client_urls: Url::strings(&config.advertise_client_urls),
         endpoint_sync: config.auto_sync,
@@ -184,8 +193,8 @@ pub async fn gateway(config: GatewayConfig) -> anyhow::Result<RoleExit> {
         mirror: settings::mirror(&config),
         admission: AdmissionConfig {
             policy: match &config.namespace {
-                Some(prefix) => Policy::builtin().with_namespace(prefix),
-                None => policy(file.as_mut())?,
+                Some(prefix) if file.is_none() => Policy::builtin().with_namespace(prefix),
+                _ => policy(file.as_mut())?,
             },
             memory_bytes: config.memory_limit,
             lists_in_pages: true,

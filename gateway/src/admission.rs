@@ -61,7 +61,7 @@ use self::{
 pub use self::{
     config::AdmissionConfig,
     local_member::LocalMember,
-    policy_file::{PolicyError, PolicyFile},
+    policy_file::{PolicyError, PolicyFile, PolicyOptions},
 };
 use crate::{operator::admin_token::AdminToken, own_calls::gateway_client::GatewayClient, reporting::Reporter};
 

@@ -25,7 +25,8 @@ mod stack;
 pub mod upstream;
 
 pub use admission::{
-    Admission, AdmissionConfig, LocalMember, PolicyError, PolicyFile, quotas::upstream_quotas::warn_if_renamed,
+    Admission, AdmissionConfig, LocalMember, PolicyError, PolicyFile, PolicyOptions,
+    quotas::upstream_quotas::warn_if_renamed,
 };
 pub use config::{Config, EndpointSync, MAX_MESSAGE_BYTES};
 pub use gateway::Gateway;

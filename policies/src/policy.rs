@@ -269,6 +269,11 @@ impl Policy {
         self
     }
 
+    /// The namespaces without that of [`Policy::with_namespace`].
+    pub fn namespaces_of_file(&self) -> impl Iterator<Item = &Namespace> {
+        self.namespaces.iter().filter(|namespace| namespace.keys_only)
+    }
+
     /// The name under which a cluster stores the policy's quotas.
     pub fn stored_name(&self) -> &str {
         if self.name.is_empty() { "policy" } else { &self.name }
@@ -277,6 +282,18 @@ impl Policy {
     /// The quotas that a cluster stores: those that are not in Shadow mode.
     pub fn enforced_quotas(&self) -> Vec<Quota> {
         self.quotas.iter().filter(|quota| quota.mode == Mode::Enforce).cloned().collect()
+    }
+
+    /// The names of the file's rules and namespaces that apply only to clients with a certificate.
+    pub fn names_needing_certificates(&self) -> Vec<&str> {
+        let rules = self.rules.iter().filter(|rule| !rule.is_ours()).map(|rule| (&rule.name, &rule.matches.subjects));
+        let namespaces = self.namespaces.iter().map(|namespace| (&namespace.name, &namespace.subjects));
+        let is_common_name = |subject: &Subject| matches!(subject, Subject::CommonName(_));
+        rules
+            .chain(namespaces)
+            .filter(|(_, subjects)| !subjects.is_empty() && subjects.iter().all(is_common_name))
+            .map(|(name, _)| name.as_str())
+            .collect()
     }
 
     /// The rule with this ID, which must come from this policy.

@@ -58,14 +58,22 @@ fn allowed_certificates(files: &TlsFiles) -> AllowedCertificates {
     }
 }
 
-fn server_options(files: &TlsFiles, identity: KeyPair, protocol: Protocol) -> ServerOptions {
-    let allowed = allowed_certificates(files);
-    let verify = match &files.trusted_ca_file {
+fn client_verification(files: &TlsFiles) -> ClientVerification {
+    match &files.trusted_ca_file {
         Some(authorities) => ClientVerification::Authorities(authorities.clone()),
         // With a self-signed certificate, etcd ignores the flag.
         None if files.client_cert_auth && files.cert_file.is_some() => ClientVerification::System,
         None => ClientVerification::None,
-    };
+    }
+}
+
+/// Returns true if clients of one of these URLs must show a certificate.
+pub(super) fn verifies_clients<'a>(files: &TlsFiles, urls: impl IntoIterator<Item = &'a Url>) -> bool {
+    urls.into_iter().any(Url::is_tls) && !matches!(client_verification(files), ClientVerification::None)
+}
+
+fn server_options(files: &TlsFiles, identity: KeyPair, protocol: Protocol) -> ServerOptions {
+    let (verify, allowed) = (client_verification(files), allowed_certificates(files));
     ServerOptions { verify, revoked: files.crl_file.clone(), allowed, protocol, ..ServerOptions::new(identity) }
 }
 

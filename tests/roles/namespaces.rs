@@ -46,6 +46,35 @@ async fn no_token_of_a_user_reads_outside_its_namespace() {
 }
 
 #[tokio::test]
+async fn the_namespace_of_the_flag_applies_under_every_version_of_the_policy_file() {
+    let scratch = tempfile::tempdir().unwrap();
+    let dir = scratch.path();
+    let member = Role::member(dir, &dir.join("data"), "http", &[]);
+    let ctl = |at: &Role, words: &str| forebay(dir, &format!("ctl --endpoints=127.0.0.1:{} {words}", at.port));
+    let write_policy = |text: &str| {
+        std::fs::write(dir.join("new.yaml"), text).unwrap();
+        std::fs::rename(dir.join("new.yaml"), dir.join("policy.yaml")).unwrap();
+    };
+    let with_quota = |objects: u32| {
+        let quota = format!("{{name: few, mode: Enforce, prefix: n/a, hard: {{objects: {objects}}}}}");
+        format!("apiVersion: forebay.dev/v1beta1\nkind: TrafficPolicy\nspec: {{quotas: [{quota}]}}")
+    };
+    write_policy(&with_quota(1));
+    let args = [&format!("--endpoints=127.0.0.1:{}", member.port), "--policy=policy.yaml", "--namespace=n/"];
+    let gateway = Role::start_plain(dir, "gateway", &args.map(str::to_owned));
+    gateway.wait_until("the first put", async || ctl(&gateway, "put a1 x").is_ok()).await;
+    assert!(ctl(&gateway, "put a2 x").unwrap_err().contains("quota few exceeded"));
+    ctl(&gateway, "compact 2").expect("the flag does not refuse methods, unlike a namespace of a file");
+
+    write_policy(&with_quota(2));
+    gateway.wait_until("the larger quota", async || ctl(&gateway, "put a2 x").is_ok()).await;
+    write_policy(POLICY);
+    gateway.wait_for_log("--namespace cannot be used with the namespaces in policy.yaml", 60).await;
+    ctl(&gateway, "put b x").unwrap();
+    assert_eq!(ctl(&member, "get --prefix n/ --keys-only"), Ok("n/a1\n\nn/a2\n\nn/b\n\n".into()));
+}
+
+#[tokio::test]
 async fn a_jwt_from_elsewhere_has_its_user_and_a_forged_one_has_none() {
     let scratch = tempfile::tempdir().unwrap();
     let dir = scratch.path();

@@ -25,6 +25,38 @@ fn connector(verify: ServerVerification) -> Connector {
 }
 
 #[tokio::test]
+async fn a_gateway_warns_about_common_names_if_it_asks_for_no_certificates() {
+    const WARNING: &str = "match no client";
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("policy.yaml");
+    let write_policy = |spec: &str| {
+        let new = dir.path().join("new.yaml");
+        std::fs::write(&new, format!("apiVersion: forebay.dev/v1beta1\nkind: TrafficPolicy\nspec: {spec}")).unwrap();
+        std::fs::rename(new, &path).unwrap();
+    };
+    write_policy(
+        "{namespaces: [{name: first, subjects: [CN=a], prefix: /a/}, {name: mixed, subjects: [CN=b, user=b], prefix: /b/}]}",
+    );
+    let authority = Authority::new_in(dir.path(), "ca");
+    let identity = authority.sign("identity", &CertificateSpec::good("gateway"));
+    let flags = [
+        format!("--endpoints=127.0.0.1:{}", free_port()),
+        format!("--policy={}", path.display()),
+        format!("--cert-file={}", identity.certificate.display()),
+        format!("--key-file={}", identity.key.display()),
+        format!("--trusted-ca-file={}", authority.ca().display()),
+    ];
+    let log = Role::start(dir.path(), "gateway", &flags).log_text();
+    assert!(!log.contains(WARNING), "{log}");
+
+    let gateway = Role::start(dir.path(), "gateway", &flags[..4]);
+    let log = gateway.log_text();
+    assert!(log.contains(WARNING) && log.contains("first") && !log.contains("mixed"), "{log}");
+    write_policy("{flowRules: [{name: second, match: {subjects: [CN=a]}, limits: {requests: 1/s}}]}");
+    gateway.wait_until("a second warning", async || gateway.log_text().matches(WARNING).count() == 2).await;
+}
+
+#[tokio::test]
 async fn a_gateway_and_its_server_are_encrypted_and_verified_on_both_sides() {
     let dir = tempfile::tempdir().unwrap();
     let data = dir.path().join("data");

@@ -21,10 +21,20 @@ const READ_SLOW: Duration = Duration::from_secs(5);
 #[derive(Debug)]
 pub struct PolicyFile {
     path: PathBuf,
-    /// True if rules and quotas only count what they would refuse.
-    shadow: bool,
+    options: PolicyOptions,
     /// The text at the last read, or why that failed.
     text: Option<Result<String, String>>,
+}
+
+/// The settings of the process that apply to each policy that it loads.
+#[derive(Clone, Debug, Default)]
+pub struct PolicyOptions {
+    /// True if rules and quotas only count what they would refuse.
+    pub shadow: bool,
+    /// The prefix of every client's keys. The file may then have no namespaces.
+    pub namespace: Option<String>,
+    /// True if no port asks clients for a certificate, so that `CN=` subjects match nobody.
+    pub lacks_client_certificates: bool,
 }
 
 /// The reasons why a file gives no policy.
@@ -46,6 +56,9 @@ pub enum PolicyError {
         /// Every problem that was found in the file.
         problems: Vec<Problem>,
     },
+    /// The file has namespaces, and [`PolicyOptions::namespace`] is set.
+    #[error("--namespace cannot be used with the namespaces in {}; remove the flag or them", .0.display())]
+    TwoKindsOfNamespaces(PathBuf),
 }
 
 fn list(problems: &[Problem]) -> String {
@@ -53,16 +66,16 @@ fn list(problems: &[Problem]) -> String {
 }
 
 impl PolicyFile {
-    /// Creates a policy file. With `shadow`, its rules and quotas only count what they would refuse.
-    pub fn new(path: PathBuf, shadow: bool) -> PolicyFile {
-        PolicyFile { path, shadow, text: None }
+    /// Creates a policy file that is not read yet.
+    pub fn new(path: PathBuf, options: PolicyOptions) -> PolicyFile {
+        PolicyFile { path, options, text: None }
     }
 
     /// Reads and checks the policy.
     pub fn load(&mut self) -> Result<Policy, PolicyError> {
         let text = read(&self.path);
         self.text = Some(comparable(&text));
-        parse(&self.path, text, self.shadow)
+        parse(&self.path, text, &self.options)
     }
 
     /// Reads the file again. Returns `None` if its text has not changed.
@@ -84,20 +97,34 @@ impl PolicyFile {
             return None;
         }
         // Checking a thousand rules can take a second, and a runtime with one thread would serve nobody meanwhile.
-        let (path, shadow) = (self.path.clone(), self.shadow);
-        let parsed = task::spawn_blocking(move || parse(&path, text, shadow)).await.ok()?;
+        let (path, options) = (self.path.clone(), self.options.clone());
+        let parsed = task::spawn_blocking(move || parse(&path, text, &options)).await.ok()?;
         self.text = found;
         Some(parsed)
     }
 }
 
 /// Checks a text of the file, and logs its warnings.
-fn parse(path: &Path, text: Result<String, PolicyError>, shadow: bool) -> Result<Policy, PolicyError> {
+fn parse(path: &Path, text: Result<String, PolicyError>, options: &PolicyOptions) -> Result<Policy, PolicyError> {
     let loaded = file::load(&text?).map_err(|problems| PolicyError::Invalid { path: path.to_owned(), problems })?;
     for warning in &loaded.warnings {
         tracing::warn!(policy = %path.display(), "{warning}");
     }
-    Ok(if shadow { loaded.policy.shadowed() } else { loaded.policy })
+    let policy = if options.shadow { loaded.policy.shadowed() } else { loaded.policy };
+    let names = policy.names_needing_certificates();
+    if options.lacks_client_certificates && !names.is_empty() {
+        tracing::warn!(
+            policy = %path.display(),
+            names = names.join(","),
+            "these rules or namespaces match no client: they have only CN= subjects, and no client URL asks for a \
+             certificate; use an https:// URL with --trusted-ca-file"
+        );
+    }
+    match &options.namespace {
+        None => Ok(policy),
+        Some(prefix) if policy.namespaces.is_empty() => Ok(policy.with_namespace(prefix)),
+        Some(_) => Err(PolicyError::TwoKindsOfNamespaces(path.to_owned())),
+    }
 }
 
 fn comparable(text: &Result<String, PolicyError>) -> Result<String, String> {

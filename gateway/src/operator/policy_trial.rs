@@ -64,7 +64,7 @@ impl Admission {
         let admission = self.clone();
         let active_policy = self.0.active_policy.load_full();
         let mut notes = unrecorded_names(&active_policy.identity_rules, &policy);
-        if policy.namespaces != active_policy.policy.namespaces {
+        if !policy.namespaces.iter().eq(active_policy.policy.namespaces_of_file()) {
             notes.push("namespaces: the recorded keys have the prefixes of the active policy".to_owned());
         }
         let mut quotas = policy.quotas.clone();

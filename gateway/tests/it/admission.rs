@@ -496,7 +496,7 @@ async fn a_policy_file_is_followed_and_a_broken_one_changes_nothing() {
         format!("apiVersion: forebay.dev/v1alpha1\nkind: TrafficPolicy\nspec:\n{spec}")
     };
     std::fs::write(&path, text("1/s, burst: 1")).unwrap();
-    let mut file = PolicyFile::new(path.clone(), false);
+    let mut file = PolicyFile::new(path.clone(), Default::default());
     let setup = Setup::new(Store::default(), file.load().unwrap());
     let admission = setup.gateway.admission().clone();
     let passes = async |most: usize| {

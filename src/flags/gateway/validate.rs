@@ -101,12 +101,6 @@ pub(super) fn validate(s: GatewaySettings) -> Result<GatewayConfig, Vec<Problem>
         );
     }
     problems.extend(registration.as_ref().err().cloned());
-    if !s.namespace.is_empty() && !s.policy.is_empty() {
-        problems.push(
-            Problem::new("--namespace cannot be used with --policy")
-                .hint("put it into the policy file: namespaces: [{name: all, subjects: ['*'], prefix: PREFIX}]"),
-        );
-    }
     let memory_limit = memory_limit(&s.memory_limit);
     if let Err(problem) = &memory_limit {
         problems.push(problem.clone());
