@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Follows the README and the four pages of the manual: runs their code as it is written, and checks what it prints.
+"""Follows the README and the pages of the manual: runs their code as it is written, and checks what it prints.
 
 The script runs in a network namespace of its own, whose loopback has the addresses that the pages name. So it needs
 root. Only the length of benchmarks is changed. Standard library only.
@@ -156,6 +156,45 @@ def a_benchmark(reader: Reader) -> None:
     reader.run("cat report.html", "Through the gateway, 99 % of writes finish within")
 
 
+def a_cluster_is_restored_from_its_last_member(reader: Reader) -> None:
+    """The first member's directory is a link, the second one's is wiped, and the snapshot has an alarm."""
+    cluster = ",".join(f"{host}=http://{host}:2380" for host in HOSTS)
+    ctl = f"forebay ctl --endpoints {HOSTS[0]}:2379"
+
+    def start(flags: str = "") -> None:
+        for host in HOSTS:
+            peer, client = f"http://{host}:2380", f"http://{host}:2379"
+            reader.start(
+                f"echo $$ > {host}.pid; exec forebay server --name {host} --data-dir {host} {flags} "
+                f"--initial-cluster {cluster} --listen-peer-urls {peer} --initial-advertise-peer-urls {peer} "
+                f"--listen-client-urls {client} --advertise-client-urls {client}"
+            )
+        reader.until(f"{ctl} endpoint status")
+
+    def restore(host: str, file: str) -> str:
+        values = {"FILE": file, "DIR": host, "NAME": host, "PEER_URL": f"http://{host}:2380", "CLUSTER": cluster}
+        block = code("docs/TROUBLESHOOTING.md", "--bump-revision")
+        return re.sub("|".join(values), lambda word: values[word[0]], block)
+
+    reader.run(f"mkdir -m 700 disk; ln -s disk {HOSTS[0]}")
+    start("--quota-backend-bytes 500000")
+    reader.until(f"{ctl} put last write")
+    reader.run(f"! head -c 600000 /dev/zero | tr '\\0' x | {ctl} put large")
+    reader.until(f"{ctl} alarm list | grep NOSPACE")
+    reader.run(f"kill -9 $(cat {HOSTS[1]}.pid {HOSTS[2]}.pid)")
+    reader.until(f"{ctl} endpoint status | grep 'no leader'")
+    reader.run(f"{ctl} snapshot save last.db; head -c 9000 last.db > cut.db; rm -r {HOSTS[1]}/member")
+    reader.close()
+    reader.run(f"! ({restore(HOSTS[0], 'cut.db')}); test $(ls disk) = member")
+    for host in HOSTS:
+        reader.run(restore(host, "last.db"), "alarm NOSPACE.*alarm disarm")
+    start()
+    reader.until(f"{ctl} alarm disarm")
+    reader.run(f"{ctl} put last again --prev-kv -w fields", r'"Revision" : 1000000003', '"PrevValue" : "write"')
+    reader.until(f"{ctl} endpoint health --cluster")
+    reader.run(f"test -L {HOSTS[0]}; test -d disk/member.~1~")
+
+
 def main() -> None:
     if sys.argv[1:] != ["--isolated"]:
         os.execvp("unshare", ["unshare", "--net", sys.executable, __file__, "--isolated"])
@@ -172,6 +211,7 @@ def main() -> None:
         a_gateway_with_tls,
         a_benchmark,
         a_rust_program,
+        a_cluster_is_restored_from_its_last_member,
     ]:
         with (
             tempfile.TemporaryDirectory(prefix="manual-") as folder,

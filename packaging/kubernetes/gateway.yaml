@@ -1,5 +1,6 @@
 # Forebay as a service in front of an etcd that is reached at https://etcd.etcd.svc:2379. Certificates are in the secret
 # forebay-tls (tls.crt, tls.key for clients; ca.crt, client.crt, client.key towards etcd), the policy in a ConfigMap.
+# client.crt must have no common name, because an etcd with auth would run every client's calls as that user.
 #   kubectl apply -f gateway.yaml
 apiVersion: v1
 kind: Namespace
@@ -56,6 +57,8 @@ spec:
     spec:
       serviceAccountName: forebay
       automountServiceAccountToken: false
+      # The gateway would warn about the FOREBAY_* variables of its own Service.
+      enableServiceLinks: false
       # Longer than open requests may take once it was told to stop.
       terminationGracePeriodSeconds: 30
       securityContext:

@@ -10,7 +10,10 @@ use forebay_proto::{
         alarm_request::AlarmAction, cluster_client::ClusterClient, maintenance_client::MaintenanceClient,
     },
 };
-use forebay_utl::heal::{Files, Identity};
+use forebay_utl::{
+    gotext,
+    heal::{Files, Identity, scarce_space_beside},
+};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code, Status, metadata::MetadataValue};
 
@@ -114,13 +117,23 @@ pub(super) fn run(args: &[String], out: Out<'_>) -> CommandResult {
         let hint = format!("the cluster has replaced the member already; {}", how_to_resume(old, &add));
         Failure::Failed(Problem::new(error.to_string()).hint(hint))
     })?;
-    let aside: Vec<_> = aside.iter().map(|path| path.display().to_string()).collect();
-    let kept = if aside.is_empty() { String::new() } else { format!("; the old files are in {}", aside.join(" and ")) };
+    let names: Vec<_> = aside.iter().map(|path| path.display().to_string()).collect();
+    let kept = if aside.is_empty() { String::new() } else { format!("; the old files are in {}", names.join(" and ")) };
     writeln!(
         out,
         "{} now belongs to member {:x}, which replaces {old:x}{kept}. Start it as before: the leader sends it all data",
         settings.data_dir, new.member_id,
     )?;
+    if let Some(free) = aside.iter().find_map(|path| scarce_space_beside(path)) {
+        writeln!(
+            out,
+            "but first move the old files to another disk, or delete them: only {} is free, and a member with a full \
+             disk stops the writes of the whole cluster",
+            gotext::humane_bytes(free)
+        )?;
+    } else if !aside.is_empty() {
+        writeln!(out, "delete the old files when the member is healthy")?;
+    }
     Ok(())
 }
 
@@ -160,7 +173,9 @@ async fn replace(
         let needs_user = listed.as_ref().is_err_and(|status| Error::UserEmpty.matches(status));
         let problem = match needs_user {
             true => "auth is enabled, so add --user root:PASSWORD",
-            false => "the cluster does not work without this member",
+            false => {
+                "the cluster does not work without this member; start the other members, or if most are lost, restore all from a snapshot"
+            }
         };
         Ok(listed.context(problem)?.into_inner())
     };

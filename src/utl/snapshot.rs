@@ -1,7 +1,8 @@
 //! `utl snapshot`: save, status, restore, verify.
 
-use std::{io, path::PathBuf, thread};
+use std::{collections::BTreeSet, io, path::PathBuf, thread};
 
+use forebay_proto::etcdserverpb::AlarmType;
 use forebay_server::membership::peer_urls;
 use forebay_utl::{gotext, hashkv, restore::Restore, status, table::OutputFormat, verify};
 
@@ -141,7 +142,17 @@ fn restore(args: &[String], out: Out<'_>) -> CommandResult {
         restored.cluster_id,
         restored.revision
     )?;
-    Ok(())
+    Ok(write_alarms(&restored.alarms, out)?)
+}
+
+/// Names the alarms of a snapshot, because a cluster that is restored from it refuses requests.
+fn write_alarms(alarms: &BTreeSet<AlarmType>, out: Out<'_>) -> io::Result<()> {
+    alarms.iter().map(AlarmType::as_str_name).try_for_each(|alarm| {
+        writeln!(
+            out,
+            "the snapshot has the alarm {alarm}; when the restored cluster runs, use: forebay ctl alarm disarm"
+        )
+    })
 }
 
 fn save(args: &[String], out: Out<'_>) -> CommandResult {
@@ -183,6 +194,7 @@ fn verify(args: &[String], shape: OutputFormat, out: Out<'_>) -> CommandResult {
     out.write_all(hashkv::facts(&verified.hash).print(shape).as_bytes())?;
     if shape == OutputFormat::Simple {
         writeln!(out, "{} can be restored, and the restored data matches the snapshot", path.display())?;
+        write_alarms(&verified.alarms, out)?;
     }
     Ok(())
 }

@@ -214,6 +214,22 @@ impl Files {
     }
 }
 
+/// Returns the free bytes of a disk on which the files that were set aside leave little room. The new member needs as
+/// much space as they have, and the same again for a snapshot or a defragmentation.
+#[must_use]
+pub fn scarce_space_beside(aside: &Path) -> Option<u64> {
+    OsDisk.space(aside).ok().map(|space| space.free).filter(|free| *free < 2 * size_with_content(aside))
+}
+
+fn size_with_content(path: &Path) -> u64 {
+    match fs::symlink_metadata(path) {
+        Ok(found) if found.is_dir() => {
+            fs::read_dir(path).into_iter().flatten().flatten().map(|entry| size_with_content(&entry.path())).sum()
+        }
+        found => found.map_or(0, |found| found.len()),
+    }
+}
+
 /// Refuses a directory that cannot be set aside. `if_mounted` is the advice for a mount point.
 fn check_renamable(dir: &Path, if_mounted: &'static str) -> Result<()> {
     if is_mount_point(dir)? {

@@ -4,6 +4,7 @@
 //! are the IDs of the members and of the cluster. Every member of the new cluster must be restored from the same file.
 
 use std::{
+    collections::BTreeSet,
     fs::{self, File, OpenOptions},
     io::{Read as _, Write as _},
     os::unix::fs::OpenOptionsExt as _,
@@ -12,7 +13,7 @@ use std::{
 };
 
 use forebay_proto::{
-    etcdserverpb::Metadata,
+    etcdserverpb::{AlarmMember, AlarmType, Metadata},
     raftpb::{ConfState, HardState, Snapshot, SnapshotMetadata},
     walpb,
 };
@@ -71,6 +72,8 @@ pub struct RestoreReport {
     pub revision: i64,
     /// The size of the db file in bytes.
     pub size: u64,
+    /// The kinds of alarms that were raised when the snapshot was saved. They are raised in the new cluster too.
+    pub alarms: BTreeSet<AlarmType>,
 }
 
 impl Restore {
@@ -127,9 +130,11 @@ impl Restore {
                 "the file is empty, or was not copied completely: use another copy. A snapshot cannot be read from a pipe",
             ));
         }
+        // Damaged alarms are reported by `check`, and by the member's start.
+        let alarms = schema::read_alarms(&db.begin_read()).unwrap_or_default().iter().map(AlarmMember::alarm).collect();
         let revision = self.rewrite(&db, cluster)?;
         cluster.write_log(&dir)?;
-        Ok(RestoreReport { member_id: cluster.own, cluster_id: cluster.id, revision, size: db.size() })
+        Ok(RestoreReport { member_id: cluster.own, cluster_id: cluster.id, revision, size: db.size(), alarms })
     }
 
     /// Changes the db file to that of a member of the new cluster, in one commit. Returns its last revision.

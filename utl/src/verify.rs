@@ -1,7 +1,8 @@
 //! `snapshot verify`: tests a backup by restoring it.
 
-use std::{path::Path, time::Duration};
+use std::{collections::BTreeSet, path::Path, time::Duration};
 
+use forebay_proto::etcdserverpb::AlarmType;
 use forebay_storage::schema::{self, Status};
 
 use crate::{Error, Result, check, error::Context as _, files, hashkv, restore::Restore, status};
@@ -13,6 +14,8 @@ pub struct VerifiedSnapshot {
     pub status: Status,
     /// The hash of the history. It is the same before and after the restore.
     pub hash: hashkv::HashKv,
+    /// The kinds of alarms that a restored cluster has.
+    pub alarms: BTreeSet<AlarmType>,
 }
 
 /// Restores a snapshot into a temporary directory below `scratch`, checks all files there, and compares the history
@@ -38,7 +41,7 @@ pub fn verify(snapshot: &Path, scratch: &Path, skip_hash_check: bool) -> Result<
         skip_hash_check,
         bump_revision: 0,
     };
-    restore.run()?;
+    let alarms = restore.run()?.alarms;
     check::must_be_whole(&data_dir, None, wait)?;
     let path = files::db_path(&data_dir);
     let db = files::open_read_only(&path, wait)?;
@@ -48,5 +51,5 @@ pub fn verify(snapshot: &Path, scratch: &Path, skip_hash_check: bool) -> Result<
     if (after, restored.total_keys, restored.revision) != (before, status.total_keys, status.revision) {
         return Err(Error::refused(format!("the restored data has {after:?}, but the snapshot has {before:?}")));
     }
-    Ok(VerifiedSnapshot { status, hash: after })
+    Ok(VerifiedSnapshot { status, hash: after, alarms })
 }

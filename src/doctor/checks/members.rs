@@ -69,8 +69,10 @@ fn unreached_members(facts: &Facts) -> Vec<&Member> {
 /// longer list is used, because either may know members that the other does not.
 fn down_members(facts: &Facts, voters: usize) -> Vec<DownMember> {
     let listed = unreached_members(facts).into_iter().filter(|member| !member.is_learner);
+    // A member that never started has no name.
+    let name = |member: &Member| if member.name.is_empty() { format!("{:x}", member.id) } else { member.name.clone() };
     let by_peers: Vec<DownMember> =
-        listed.map(|member| DownMember { name: member.name.clone(), host: member.host.clone() }).collect();
+        listed.map(|member| DownMember { name: name(member), host: member.host.clone() }).collect();
     let (connected, lost) = upstream_urls(facts);
     // A gateway's endpoints may include learners and removed members. Then it has lost more than can be voters.
     let learners = statuses(facts).filter(|(endpoint, status)| status.is_learner && connected.contains(&endpoint.url));

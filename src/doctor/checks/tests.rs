@@ -262,6 +262,12 @@ fn a_member_that_others_do_not_reach_is_down_unless_it_answers() {
         })
     };
     assert!(alone("3").evidence.starts_with("1 of 3 members down: m3;"), "{}", alone("3").evidence);
+    let unstarted = found("members", |facts| {
+        facts.endpoints.truncate(1);
+        facts.endpoints[0].page = Some(lost("3"));
+        facts.endpoints[0].members[2].name.clear();
+    });
+    assert!(unstarted.evidence.starts_with("1 of 3 members down: 3;"), "{}", unstarted.evidence);
     assert_eq!(alone("abc").verdict, CheckStatus::Pass, "a removed member is no longer in the list");
     assert_eq!(verdict("members", |facts| facts.endpoints[0].page = Some(lost("3"))), CheckStatus::Pass);
 }
