@@ -77,6 +77,8 @@ pub(crate) struct MemberInner {
     pub(crate) forwarded_renewals: Arc<Semaphore>,
     /// Limits the streams that have thousands of unanswered lease renewals.
     pub(crate) long_renewal_queues: Arc<Semaphore>,
+    /// Limits the bytes of the responses with many keys of a lease that are made at the same time.
+    pub(crate) key_lists: Semaphore,
     pub(crate) stall: StallState,
     pub(crate) outages: Mutex<Outages>,
     pub(crate) stopping: Drain,

@@ -152,7 +152,7 @@ impl Member {
             // etcd before 3.5.10 refuses an old token here even for root, and would keep the lease's keys.
             self.auth().confirm(caller)?;
         }
-        self.auth().authorize(caller, |rights| rights.request(request, &self.lessor()))
+        self.auth().authorize(caller, |rights| rights.request(request, &self.0.lessor))
     }
 
     /// Raises the NOSPACE alarm. Logs the `shortage`, unless the alarm was raised already.

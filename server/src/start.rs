@@ -57,7 +57,10 @@ use crate::{
     propose::waiters::{RequestIds, Waiters},
     quotas::Quotas,
     raft::{self, RaftMetrics},
-    rpc::keep_alive::{FORWARDED_RENEWALS_MAX, LONG_QUEUES_MAX},
+    rpc::{
+        keep_alive::{FORWARDED_RENEWALS_MAX, LONG_QUEUES_MAX},
+        lease::KEY_LIST_BYTES_MAX,
+    },
     stop::{record_end, watch_raft},
 };
 
@@ -283,6 +286,7 @@ pub async fn start_on(
         snapshots: Arc::new(Semaphore::new(SNAPSHOTS_MAX)),
         forwarded_renewals: Arc::new(Semaphore::new(FORWARDED_RENEWALS_MAX)),
         long_renewal_queues: Arc::new(Semaphore::new(LONG_QUEUES_MAX)),
+        key_lists: Semaphore::new(KEY_LIST_BYTES_MAX),
         stopping: Drain::default(),
         stall: StallState::default(),
         outages,

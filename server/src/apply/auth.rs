@@ -4,7 +4,6 @@ use std::time::Instant;
 
 use forebay_proto::{
     Error,
-    authpb::Permission,
     etcdserverpb::{InternalAuthenticateRequest, InternalRaftRequest},
 };
 
@@ -23,12 +22,6 @@ pub enum AuthOutcome {
     /// `index` is that of the entry that assigns it. Signed tokens are created by the member that responds to the
     /// client.
     LoggedIn { prefix: String, index: u64, revision: u64 },
-    /// The names of users.
-    Users(Vec<String>),
-    /// The names of roles.
-    Roles(Vec<String>),
-    /// The permissions of a role.
-    Permissions(Vec<Permission>),
 }
 
 /// The position of an entry in the log, and the time at which it is applied.
@@ -60,7 +53,9 @@ pub fn apply_request(
             Ok(())
         })
     } else if r.auth_status.is_some() {
-        read_store(auth, |store| Ok(AuthOutcome::Status { enabled: store.is_enabled(), revision: store.revision() }))
+        Ok(Outcome::Auth(
+            auth.read(|store| AuthOutcome::Status { enabled: store.is_enabled(), revision: store.revision() }),
+        ))
     } else if let Some(request) = &r.authenticate {
         log_in(auth, request, position)
     } else if let Some(request) = &r.auth_user_add {
@@ -75,18 +70,17 @@ pub fn apply_request(
         change(auth, ops, |store, ops| store.grant_role(request, ops))
     } else if let Some(request) = &r.auth_user_revoke_role {
         change(auth, ops, |store, ops| store.revoke_role(request, ops))
-    } else if let Some(request) = &r.auth_user_get {
-        read_store(auth, |store| store.roles_of(&request.name).map(AuthOutcome::Roles))
-    } else if r.auth_user_list.is_some() {
-        read_store(auth, |store| Ok(AuthOutcome::Users(store.user_names())))
+    } else if r.auth_user_get.is_some()
+        || r.auth_user_list.is_some()
+        || r.auth_role_get.is_some()
+        || r.auth_role_list.is_some()
+    {
+        // The member that has the client reads the answer afterwards. It may be long, and all writes would wait here.
+        Ok(Outcome::Done)
     } else if let Some(request) = &r.auth_role_add {
         change(auth, ops, |store, ops| store.add_role(&request.name, ops))
     } else if let Some(request) = &r.auth_role_delete {
         change(auth, ops, |store, ops| store.delete_role(&request.role, ops))
-    } else if let Some(request) = &r.auth_role_get {
-        read_store(auth, |store| store.permissions_of(&request.role).map(AuthOutcome::Permissions))
-    } else if r.auth_role_list.is_some() {
-        read_store(auth, |store| Ok(AuthOutcome::Roles(store.role_names())))
     } else if let Some(request) = &r.auth_role_grant_permission {
         change(auth, ops, |store, ops| store.grant_permission(request, ops))
     } else if let Some(request) = &r.auth_role_revoke_permission {
@@ -102,10 +96,6 @@ fn change(
     change: impl FnOnce(&mut AuthStore, &mut Vec<BackendOp>) -> Result<(), Error>,
 ) -> ApplyResult {
     auth.change(|store| change(store, ops)).map(|()| Outcome::Done)
-}
-
-fn read_store(auth: &Auth, answer: impl FnOnce(&AuthStore) -> Result<AuthOutcome, Error>) -> ApplyResult {
-    auth.read(answer).map(Outcome::Auth)
 }
 
 /// Applies a login. The member that proposed it has already checked the password, and checks it again if auth has

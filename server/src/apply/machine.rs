@@ -242,7 +242,7 @@ impl ReplicatedState {
 
     /// Checks the permissions of the entry's proposer, with the users and roles at this position of the log.
     fn authorize(&self, caller: &Caller, request: &InternalRaftRequest) -> Result<(), Error> {
-        self.auth.authorize(caller, |rights| rights.request(request, &self.lessor.lock()))
+        self.auth.authorize(caller, |rights| rights.request(request, &self.lessor))
     }
 
     /// Sets the cluster version. The version of the db file's schema follows it since 3.6; before that, the schema had

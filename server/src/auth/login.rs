@@ -75,7 +75,7 @@ impl Member {
         };
         Ok(self.auth().authorize(&caller, |rights| {
             rights.user()?;
-            rights.write_lease(id, &self.lessor())
+            rights.write_lease(id, &self.0.lessor)
         })?)
     }
 

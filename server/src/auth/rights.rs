@@ -4,6 +4,8 @@
 //! transactions. For a put with a lease, these include the keys already attached to the lease, because the owner of a
 //! lease can delete them.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 use forebay_proto::{
     Error, KeyRange,
@@ -12,6 +14,7 @@ use forebay_proto::{
         DeleteRangeRequest, InternalRaftRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, request_op::Request,
     },
 };
+use parking_lot::Mutex;
 
 use super::{
     AuthStore, Caller, ROOT,
@@ -92,7 +95,7 @@ impl<'s> Rights<'s> {
     }
 
     /// Checks that the caller may have this request applied.
-    pub fn request(&self, request: &InternalRaftRequest, lessor: &Lessor) -> Result<(), Error> {
+    pub fn request(&self, request: &InternalRaftRequest, lessor: &Mutex<Lessor>) -> Result<(), Error> {
         match request {
             InternalRaftRequest { put: Some(put), .. } => self.put(put, lessor),
             InternalRaftRequest { txn: Some(txn), .. } => self.txn(txn, lessor),
@@ -108,10 +111,18 @@ impl<'s> Rights<'s> {
     }
 
     /// Checks that the caller may make this put.
-    pub fn put(&self, request: &PutRequest, lessor: &Lessor) -> Result<(), Error> {
+    pub fn put(&self, request: &PutRequest, lessor: &Mutex<Lessor>) -> Result<(), Error> {
+        self.put_with(request, &mut |lease| self.write_lease(lease, lessor))
+    }
+
+    fn put_with(
+        &self,
+        request: &PutRequest,
+        check_lease: &mut impl FnMut(i64) -> Result<(), Error>,
+    ) -> Result<(), Error> {
         let key = KeyRange::Key(request.key.clone());
         self.write(&key)?;
-        self.write_lease(request.lease, lessor)?;
+        check_lease(request.lease)?;
         if request.prev_kv { self.read(&key) } else { Ok(()) }
     }
 
@@ -123,31 +134,44 @@ impl<'s> Rights<'s> {
     }
 
     /// Checks that the caller may run this transaction, whichever branch is taken.
-    pub fn txn(&self, request: &TxnRequest, lessor: &Lessor) -> Result<(), Error> {
+    pub fn txn(&self, request: &TxnRequest, lessor: &Mutex<Lessor>) -> Result<(), Error> {
+        // The check of a lease can take milliseconds, and all puts may have the same one.
+        let mut checked = BTreeSet::new();
+        self.txn_with(request, &mut |lease| match lease != 0 && !checked.insert(lease) {
+            true => Ok(()),
+            false => self.write_lease(lease, lessor),
+        })
+    }
+
+    fn txn_with(
+        &self,
+        request: &TxnRequest,
+        check_lease: &mut impl FnMut(i64) -> Result<(), Error>,
+    ) -> Result<(), Error> {
         for compare in &request.compare {
             self.read(&KeyRange::new(compare.key.clone(), compare.range_end.clone()))?;
         }
-        request.success.iter().chain(&request.failure).try_for_each(|op| self.op(op, lessor))
+        request.success.iter().chain(&request.failure).try_for_each(|op| self.op(op, check_lease))
     }
 
-    fn op(&self, op: &RequestOp, lessor: &Lessor) -> Result<(), Error> {
+    fn op(&self, op: &RequestOp, check_lease: &mut impl FnMut(i64) -> Result<(), Error>) -> Result<(), Error> {
         match &op.request {
             Some(Request::RequestRange(range)) => self.range(range),
-            Some(Request::RequestPut(put)) => self.put(put, lessor),
+            Some(Request::RequestPut(put)) => self.put_with(put, check_lease),
             Some(Request::RequestDeleteRange(delete)) => self.delete_range(delete),
-            Some(Request::RequestTxn(txn)) => self.txn(txn, lessor),
+            Some(Request::RequestTxn(txn)) => self.txn_with(txn, check_lease),
             None => Ok(()),
         }
     }
 
     /// Checks that the caller may revoke or renew a lease, or attach another key. The caller needs write permission for
     /// all keys of the lease.
-    pub fn write_lease(&self, id: i64, lessor: &Lessor) -> Result<(), Error> {
+    pub fn write_lease(&self, id: i64, lessor: &Mutex<Lessor>) -> Result<(), Error> {
         self.each_key(id, lessor, |granted| &granted.write)
     }
 
     /// Checks that the caller may see which keys are attached to a lease.
-    pub fn read_lease(&self, id: i64, lessor: &Lessor) -> Result<(), Error> {
+    pub fn read_lease(&self, id: i64, lessor: &Mutex<Lessor>) -> Result<(), Error> {
         self.each_key(id, lessor, |granted| &granted.read)
     }
 
@@ -161,7 +185,14 @@ impl<'s> Rights<'s> {
         })
     }
 
-    fn each_key(&self, id: i64, lessor: &Lessor, right: fn(&GrantedKeys) -> &PermissionTree) -> Result<(), Error> {
+    fn each_key(
+        &self,
+        id: i64,
+        lessor: &Mutex<Lessor>,
+        right: fn(&GrantedKeys) -> &PermissionTree,
+    ) -> Result<(), Error> {
+        // The table is locked for one lease at a time, because renewals wait for it.
+        let lessor = lessor.lock();
         if lessor.keys(id).next().is_none() || self.admin().is_ok() {
             return Ok(());
         }

@@ -139,6 +139,11 @@ impl Member {
             };
             match answer {
                 Ok(answer) => return Ok(Some(answer)),
+                Err(error) if error.is_too_large() => {
+                    return Err(Status::resource_exhausted(
+                        "forebay: the response is too large to pass on; ask the leader",
+                    ));
+                }
                 Err(error) => tracing::debug!(url, path, %error, "failed to ask the leader"),
             }
         }

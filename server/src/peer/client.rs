@@ -286,6 +286,13 @@ async fn handshake(
     Ok(sender)
 }
 
+impl ClientError {
+    /// Returns true if the response is above the size limit. The same request would fail again.
+    pub(crate) fn is_too_large(&self) -> bool {
+        matches!(self, ClientError::Answer(error) if matches!(error.downcast_ref(), Some(StreamError::TooLarge(_))))
+    }
+}
+
 pub(super) fn body_error(error: StreamError) -> ClientError {
     ClientError::Answer(error.into())
 }

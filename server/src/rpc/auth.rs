@@ -7,7 +7,7 @@ use tonic::Status;
 
 use crate::{
     apply::{AuthOutcome, Outcome},
-    auth::{check_length, to_entry},
+    auth::{AuthNeed, AuthStore, Rights, check_length, to_entry},
     member::{Deadline, Member, queue_error_status},
 };
 
@@ -53,27 +53,54 @@ changes! {
     revoke_permission: AuthRoleRevokePermissionRequest => auth_role_revoke_permission, AuthRoleRevokePermissionResponse;
 }
 
-/// Methods that only read. Like etcd, they propose an entry nevertheless.
-macro_rules! read_methods {
-    ($($method:ident: $request:ident => $field:ident, $answer:pat => $response:ident { $($data:ident),* };)*) => { $(
+/// Serves a request that only reads users or roles. Like etcd, it proposes an entry nevertheless. `read` runs when that
+/// entry is applied, so it sees all earlier changes.
+async fn propose_and_read<M: Message + Default + Clone, T>(
+    member: &Member,
+    request: Request,
+    entry: impl FnOnce(M) -> InternalRaftRequest,
+    read: impl FnOnce(&AuthStore, &M) -> Result<T, Error>,
+) -> Result<T, Status> {
+    let (parts, message) = grpc::unary::<M>(request, member.config().max_message_bytes()).await?;
+    let deadline = member.deadline(&parts.headers)?;
+    let caller = member.caller(&parts, deadline).await?;
+    let entry = Box::new(entry(message.clone()));
+    member.propose(&caller, *entry.clone(), deadline).await?;
+    Ok(member.auth().read(|store| {
+        // The caller may have lost its permission since the entry.
+        if let Some((need, rights)) = AuthNeed::of(&entry).zip(Rights::of(store, &caller)) {
+            need.authorize(&rights)?;
+        }
+        read(store, &message)
+    })?)
+}
+
+/// Methods that only read, and return one list.
+macro_rules! reads {
+    ($($method:ident: $request:ident => $field:ident, $response:ident { $list:ident: $read:expr };)*) => { $(
         pub(super) async fn $method(member: &Member, request: Request) -> Result<Response, Status> {
             let entry = |message: $request| InternalRaftRequest { $field: Some(message), ..Default::default() };
-            let Outcome::Auth($answer) = decode_and_propose(member, request, entry).await? else {
-                unreachable!("a question about auth was proposed")
-            };
-            let header = Some(member.header());
-            Ok(grpc::reply_message(&$response { header, $($data),* }))
+            let $list = propose_and_read(member, request, entry, $read).await?;
+            Ok(grpc::reply_message(&$response { header: Some(member.header()), $list }))
         }
     )* };
 }
 
-read_methods! {
-    ordered_status: AuthStatusRequest => auth_status,
-        AuthOutcome::Status { enabled, revision: auth_revision } => AuthStatusResponse { enabled, auth_revision };
-    user: AuthUserGetRequest => auth_user_get, AuthOutcome::Roles(roles) => AuthUserGetResponse { roles };
-    users: AuthUserListRequest => auth_user_list, AuthOutcome::Users(users) => AuthUserListResponse { users };
-    role: AuthRoleGetRequest => auth_role_get, AuthOutcome::Permissions(perm) => AuthRoleGetResponse { perm };
-    roles: AuthRoleListRequest => auth_role_list, AuthOutcome::Roles(roles) => AuthRoleListResponse { roles };
+reads! {
+    user: AuthUserGetRequest => auth_user_get, AuthUserGetResponse { roles: |store, get| store.roles_of(&get.name) };
+    users: AuthUserListRequest => auth_user_list, AuthUserListResponse { users: |store, _| Ok(store.user_names()) };
+    role: AuthRoleGetRequest => auth_role_get,
+        AuthRoleGetResponse { perm: |store, get| store.permissions_of(&get.role) };
+    roles: AuthRoleListRequest => auth_role_list, AuthRoleListResponse { roles: |store, _| Ok(store.role_names()) };
+}
+
+async fn ordered_status(member: &Member, request: Request) -> Result<Response, Status> {
+    let entry = |status| InternalRaftRequest { auth_status: Some(status), ..Default::default() };
+    let Outcome::Auth(AuthOutcome::Status { enabled, revision }) = decode_and_propose(member, request, entry).await?
+    else {
+        unreachable!("a request for the status was proposed")
+    };
+    Ok(grpc::reply_message(&AuthStatusResponse { header: Some(member.header()), enabled, auth_revision: revision }))
 }
 
 pub(super) async fn status(member: &Member, request: Request) -> Result<Response, Status> {

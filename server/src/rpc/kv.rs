@@ -287,7 +287,7 @@ fn as_delete(request: &request_op::Request) -> Option<&DeleteRangeRequest> {
 /// Apply reads them again, but then from the page cache, so other writes do not wait for the disk. And a value that this
 /// member cannot read fails only the request; in apply, it stops the member.
 async fn read_values_first(member: &Member, caller: &Caller, txn: &TxnRequest) -> Result<(), Status> {
-    let is_allowed = || member.auth().authorize(caller, |rights| rights.txn(txn, &member.lessor())).is_ok();
+    let is_allowed = || member.auth().authorize(caller, |rights| rights.txn(txn, &member.0.lessor)).is_ok();
     if !(member.reader().has_cold_values() && eval::depends_on_values(txn) && is_allowed()) {
         return Ok(());
     }
@@ -324,7 +324,7 @@ async fn read(member: &Member, parts: &Parts, txn: TxnRequest, deadline: Deadlin
         member.linearize(deadline).await?;
     }
     let caller = member.caller(parts, deadline).await?;
-    member.auth().authorize(&caller, |rights| rights.txn(&txn, &member.lessor()))?;
+    member.auth().authorize(&caller, |rights| rights.txn(&txn, &member.0.lessor))?;
     let txn = Arc::new(txn);
     let (shared_member, shared_txn) = (member.clone(), txn.clone());
     let evaluate = move || -> Result<TxnResult, ReadError> {

@@ -10,7 +10,7 @@ mod election;
 mod health;
 pub(crate) mod keep_alive;
 mod kv;
-mod lease;
+pub(crate) mod lease;
 mod local_client;
 mod lock;
 mod maintenance;

@@ -19,7 +19,7 @@ use crate::{
     auth::{log_in, set_up_auth},
     peer_port::{headers, peer_request},
     support::{
-        LIMIT, Node, StoppedNode, copy_dir, error, eventually, get, grant, new_dir, put, refusal, watch_create,
+        LIMIT, Node, StoppedNode, copy_dir, error, eventually, get, grant, leased, new_dir, put, refusal, watch_create,
         watching_all,
     },
 };
@@ -329,6 +329,22 @@ async fn leases_can_be_renewed_and_queried_through_every_member() {
         assert_eq!(asked.header.unwrap().member_id, node.member.id());
         let asked = node.time_to_live(LeaseTimeToLiveRequest { id: 8, keys: true }).await.unwrap();
         assert_eq!(asked.ttl, -1);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn long_lists_of_a_leases_keys_are_answered_by_every_member() {
+    let cluster = Cluster::start(3, |_| {}).await;
+    cluster.nodes[0].grant(grant(7, 600)).await.unwrap();
+    // One list takes all the memory that such lists may have at a time.
+    for key in 0..50 {
+        cluster.nodes[0].put(leased(&format!("{key}{}", "k".repeat(100_000)), 7)).await.unwrap();
+    }
+    for node in &cluster.nodes {
+        let lists = (0..4).map(|_| node.time_to_live(LeaseTimeToLiveRequest { id: 7, keys: true }));
+        for list in futures::future::join_all(lists).await {
+            assert_eq!(list.unwrap().keys.len(), 50);
+        }
     }
 }
 

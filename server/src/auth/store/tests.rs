@@ -215,7 +215,7 @@ fn every_key_of_a_nested_txn_is_authorized() {
     let compare = |key: &'static str| Compare { key: key.into(), ..Default::default() };
     let authorize = |txn: &TxnRequest| {
         fixture.authorize("alice", |rights| {
-            rights.txn(txn, &Lessor::new(LeaseRules { min_ttl: 1, ..LeaseRules::default() }))
+            rights.txn(txn, &Lessor::new(LeaseRules { min_ttl: 1, ..LeaseRules::default() }).into())
         })
     };
     assert_eq!(authorize(&success(vec![range("a"), nest(failure(vec![range("b")]))])), Ok(()));
@@ -233,7 +233,7 @@ fn every_key_of_a_nested_txn_is_authorized() {
 
 #[test]
 fn a_lease_needs_write_permission_for_its_keys() {
-    use forebay_proto::etcdserverpb::PutRequest;
+    use forebay_proto::etcdserverpb::{PutRequest, RequestOp, TxnRequest, request_op::Request};
     let mut fixture = Fixture::with_people();
     fixture.permit("some", permission(Type::Write, "a", "c")).unwrap();
     let mut lessor = Lessor::new(LeaseRules { min_ttl: 1, ..LeaseRules::default() });
@@ -242,7 +242,14 @@ fn a_lease_needs_write_permission_for_its_keys() {
         lessor.grant(id, 100, now).unwrap();
         lessor.attach(id, key.as_bytes());
     }
+    let lessor = lessor.into();
     let put = |lease| PutRequest { key: "b".into(), lease, ..Default::default() };
+    let authorize_txn = |leases: [i64; 3]| {
+        let ops = leases.map(|lease| RequestOp { request: Some(Request::RequestPut(put(lease))) });
+        fixture
+            .authorize("alice", |rights| rights.txn(&TxnRequest { failure: ops.into(), ..Default::default() }, &lessor))
+    };
+    assert_eq!((authorize_txn([1, 0, 1]), authorize_txn([1, 1, 2])), (Ok(()), Err(Error::PermissionDenied)));
     let authorize = |user: &str, lease| {
         fixture.authorize(user, |rights| {
             rights.put(&put(lease), &lessor).and_then(|()| rights.write_lease(lease, &lessor))
