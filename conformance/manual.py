@@ -157,7 +157,7 @@ def a_benchmark(reader: Reader) -> None:
 
 
 def a_cluster_is_restored_from_its_last_member(reader: Reader) -> None:
-    """The first member's directory is a link, the second one's is wiped, and the snapshot has an alarm."""
+    """The first member's directory is a link, and the second one's is wiped. The logs are elsewhere."""
     cluster = ",".join(f"{host}=http://{host}:2380" for host in HOSTS)
     ctl = f"forebay ctl --endpoints {HOSTS[0]}:2379"
 
@@ -166,26 +166,28 @@ def a_cluster_is_restored_from_its_last_member(reader: Reader) -> None:
             peer, client = f"http://{host}:2380", f"http://{host}:2379"
             reader.start(
                 f"echo $$ > {host}.pid; exec forebay server --name {host} --data-dir {host} {flags} "
-                f"--initial-cluster {cluster} --listen-peer-urls {peer} --initial-advertise-peer-urls {peer} "
+                f"--wal-dir {host}-log --initial-cluster {cluster} "
+                f"--listen-peer-urls {peer} --initial-advertise-peer-urls {peer} "
                 f"--listen-client-urls {client} --advertise-client-urls {client}"
             )
         reader.until(f"{ctl} endpoint status")
 
     def restore(host: str, file: str) -> str:
         values = {"FILE": file, "DIR": host, "NAME": host, "PEER_URL": f"http://{host}:2380", "CLUSTER": cluster}
-        block = code("docs/TROUBLESHOOTING.md", "--bump-revision")
-        return re.sub("|".join(values), lambda word: values[word[0]], block)
+        values |= {"TOKEN": "restored", "OWNER": "root", "WAL_DIR": f"{host}-log"}
+        blocks = [code("docs/TROUBLESHOOTING.md", part).strip() for part in ["--bump-revision", "WAL_DIR"]]
+        return "(" + re.sub("|".join(values), lambda word: values[word[0]], " && ".join(blocks)) + ")"
 
     reader.run(f"mkdir -m 700 disk; ln -s disk {HOSTS[0]}")
     start("--quota-backend-bytes 500000")
     reader.until(f"{ctl} put last write")
-    reader.run(f"! head -c 600000 /dev/zero | tr '\\0' x | {ctl} put large")
+    reader.start(f"head -c 600000 /dev/zero | tr '\\0' x | {ctl} put large", "space exceeded")
     reader.until(f"{ctl} alarm list | grep NOSPACE")
     reader.run(f"kill -9 $(cat {HOSTS[1]}.pid {HOSTS[2]}.pid)")
     reader.until(f"{ctl} endpoint status | grep 'no leader'")
     reader.run(f"{ctl} snapshot save last.db; head -c 9000 last.db > cut.db; rm -r {HOSTS[1]}/member")
     reader.close()
-    reader.run(f"! ({restore(HOSTS[0], 'cut.db')}); test $(ls disk) = member")
+    reader.run(f"{restore(HOSTS[0], 'cut.db')} || test $(ls disk) = member", "snapshot missing hash")
     for host in HOSTS:
         reader.run(restore(host, "last.db"), "alarm NOSPACE.*alarm disarm")
     start()

@@ -269,9 +269,19 @@ impl Policy {
         self
     }
 
-    /// The namespaces without that of [`Policy::with_namespace`].
-    pub fn namespaces_of_file(&self) -> impl Iterator<Item = &Namespace> {
-        self.namespaces.iter().filter(|namespace| namespace.keys_only)
+    /// Returns true after [`Policy::with_namespace`], whose namespace is the only kind that allows all methods.
+    pub fn has_namespace_of_flag(&self) -> bool {
+        self.namespaces.iter().any(|namespace| !namespace.keys_only)
+    }
+
+    /// The names of the file's rules and quotas that apply to no key under this prefix.
+    pub fn names_outside(&self, prefix: &str) -> Vec<&str> {
+        let is_outside = |other: &[u8]| !other.starts_with(prefix.as_bytes()) && !prefix.as_bytes().starts_with(other);
+        let are_outside = |keys: &[String]| !keys.is_empty() && keys.iter().all(|key| is_outside(key.as_bytes()));
+        let rules = self.rules.iter().filter(|rule| !rule.is_ours());
+        let rules = rules.filter(|rule| are_outside(&rule.matches.keys) || are_outside(&rule.matches.touching));
+        let quotas = self.quotas.iter().filter(|quota| is_outside(&quota.prefix));
+        rules.map(|rule| rule.name.as_str()).chain(quotas.map(|quota| quota.name.as_str())).collect()
     }
 
     /// The name under which a cluster stores the policy's quotas.

@@ -47,6 +47,7 @@ async fn no_token_of_a_user_reads_outside_its_namespace() {
 
 #[tokio::test]
 async fn the_namespace_of_the_flag_applies_under_every_version_of_the_policy_file() {
+    const OUTSIDE: &str = "{name: outside, prefix: a, hard: {objects: 1}}";
     let scratch = tempfile::tempdir().unwrap();
     let dir = scratch.path();
     let member = Role::member(dir, &dir.join("data"), "http", &[]);
@@ -57,11 +58,14 @@ async fn the_namespace_of_the_flag_applies_under_every_version_of_the_policy_fil
     };
     let with_quota = |objects: u32| {
         let quota = format!("{{name: few, mode: Enforce, prefix: n/a, hard: {{objects: {objects}}}}}");
-        format!("apiVersion: forebay.dev/v1beta1\nkind: TrafficPolicy\nspec: {{quotas: [{quota}]}}")
+        format!("apiVersion: forebay.dev/v1beta1\nkind: TrafficPolicy\nspec: {{quotas: [{quota}, {OUTSIDE}]}}")
     };
     write_policy(&with_quota(1));
     let args = [&format!("--endpoints=127.0.0.1:{}", member.port), "--policy=policy.yaml", "--namespace=n/"];
     let gateway = Role::start_plain(dir, "gateway", &args.map(str::to_owned));
+    let log = gateway.log_text();
+    let warning = log.lines().find(|line| line.contains("match no key")).expect(&log);
+    assert!(warning.contains("outside") && !warning.contains("few"), "{warning}");
     gateway.wait_until("the first put", async || ctl(&gateway, "put a1 x").is_ok()).await;
     assert!(ctl(&gateway, "put a2 x").unwrap_err().contains("quota few exceeded"));
     ctl(&gateway, "compact 2").expect("the flag does not refuse methods, unlike a namespace of a file");

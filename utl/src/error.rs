@@ -77,8 +77,9 @@ impl Error {
     pub fn hint(&self) -> Option<String> {
         const RESTORE: &str = "in a cluster, repair the member from the others: forebay utl heal --data-dir DIR \
                                --endpoints HOST:PORT of another member. For a single member, restore a snapshot: \
-                               forebay utl snapshot restore FILE --data-dir NEW_DIR, with the member's --name, \
-                               --initial-cluster and --initial-advertise-peer-urls";
+                               forebay utl snapshot restore FILE --data-dir NEW_DIR --bump-revision 1000000000 \
+                               --mark-compacted, with the member's --name, --initial-cluster and \
+                               --initial-advertise-peer-urls";
         match self {
             Self::Refused { hint, .. } => hint.clone(),
             Self::Lock(LockError::Locked { .. })

@@ -111,20 +111,27 @@ fn parse(path: &Path, text: Result<String, PolicyError>, options: &PolicyOptions
         tracing::warn!(policy = %path.display(), "{warning}");
     }
     let policy = if options.shadow { loaded.policy.shadowed() } else { loaded.policy };
-    let names = policy.names_needing_certificates();
-    if options.lacks_client_certificates && !names.is_empty() {
-        tracing::warn!(
-            policy = %path.display(),
-            names = names.join(","),
+    let warn_about = |names: Vec<&str>, reason: &str| {
+        if !names.is_empty() {
+            tracing::warn!(policy = %path.display(), names = names.join(","), "{reason}");
+        }
+    };
+    if options.lacks_client_certificates {
+        warn_about(
+            policy.names_needing_certificates(),
             "these rules or namespaces match no client: they have only CN= subjects, and no client URL asks for a \
-             certificate; use an https:// URL with --trusted-ca-file"
+             certificate; use an https:// URL with --trusted-ca-file",
         );
     }
-    match &options.namespace {
-        None => Ok(policy),
-        Some(prefix) if policy.namespaces.is_empty() => Ok(policy.with_namespace(prefix)),
-        Some(_) => Err(PolicyError::TwoKindsOfNamespaces(path.to_owned())),
+    let Some(prefix) = &options.namespace else { return Ok(policy) };
+    if !policy.namespaces.is_empty() {
+        return Err(PolicyError::TwoKindsOfNamespaces(path.to_owned()));
     }
+    warn_about(
+        policy.names_outside(prefix),
+        "these rules or quotas match no key: begin their prefixes with --namespace",
+    );
+    Ok(policy.with_namespace(prefix))
 }
 
 fn comparable(text: &Result<String, PolicyError>) -> Result<String, String> {

@@ -64,7 +64,10 @@ impl Admission {
         let admission = self.clone();
         let active_policy = self.0.active_policy.load_full();
         let mut notes = unrecorded_names(&active_policy.identity_rules, &policy);
-        if !policy.namespaces.iter().eq(active_policy.policy.namespaces_of_file()) {
+        if active_policy.policy.has_namespace_of_flag() {
+            let note = "namespaces: the gateway has --namespace, so it would refuse this file";
+            notes.extend((!policy.namespaces.is_empty()).then(|| note.to_owned()));
+        } else if policy.namespaces != active_policy.policy.namespaces {
             notes.push("namespaces: the recorded keys have the prefixes of the active policy".to_owned());
         }
         let mut quotas = policy.quotas.clone();

@@ -11,7 +11,7 @@ use super::{
     locate::{PathStep, locate, write_path},
     problem::Problem,
 };
-use crate::{IdentitySource, policy::OURS};
+use crate::{IdentitySource, Subject, policy::OURS};
 
 /// A problem, and the path of its node in the document.
 #[derive(Debug)]
@@ -162,6 +162,16 @@ fn namespaces(spec: &Spec, position: &CheckPosition, findings: &mut Findings) {
                 .hint("write [\"*\"] to match all clients");
         }
         subjects::check(spec, &namespace.subjects, &position.key("subjects"), findings);
+        let by_address = namespace.subjects.iter().position(|subject| matches!(subject, Subject::Ip(_)));
+        let has_metadata = namespace.subjects.iter().any(|subject| matches!(subject, Subject::Metadata(_)));
+        if let Some(nth) = by_address.filter(|_| !spec.trusted_peers.is_empty() && !has_metadata) {
+            findings
+                .warn(
+                    &position.key("subjects").index(nth),
+                    "clients behind a trusted peer have its address, so they may see all keys",
+                )
+                .hint("ip= is the address of the connection; add a subject such as metadata=192.0.2.*");
+        }
         for (nth, subject) in namespace.subjects.iter().enumerate().filter(|(_, subject)| subject.is_agent()) {
             findings.warn(
                 &position.key("subjects").index(nth),

@@ -428,6 +428,20 @@ fn subjects_and_limits_that_never_apply_cause_warnings() {
 }
 
 #[test]
+fn a_namespace_by_address_warns_about_clients_behind_a_proxy() {
+    for (peers, subjects, expected) in [
+        ("10.0.0.1", "ip=10.9.0.0/24", 1),
+        ("10.0.0.1", "ip=10.9.0.0/24, metadata=10.9.0.*", 0),
+        ("", "ip=10.9.0.0/24", 0),
+    ] {
+        let spec =
+            format!("{{trustedPeers: [{peers}], namespaces: [{{name: a, subjects: [{subjects}], prefix: /a/}}]}}");
+        let found = warnings(&format!("apiVersion: forebay.dev/v1beta1\nkind: TrafficPolicy\nspec: {spec}"));
+        assert_eq!(found.iter().filter(|text| text.contains("may see all keys")).count(), expected, "{spec}");
+    }
+}
+
+#[test]
 fn limits_that_some_of_their_requests_escape_cause_warnings() {
     for (matches, limits, wanted) in [
         ("rpcs: [Range]", "objects: 9", &["evades this limit with RangeStream"][..]),

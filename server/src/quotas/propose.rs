@@ -13,7 +13,7 @@ use crate::{
     apply::ApplyResult,
     member::{Deadline, Member, task_failed},
     membership::requests::FORWARD_PAUSE,
-    raft::{Proposal, Role},
+    raft::{Proposal, QueueError, RaftHandle, Role},
 };
 
 /// The path on the peer port to which other members send proposals for the leader to decide.
@@ -49,7 +49,8 @@ impl Member {
                 return self.wait_for(id, deadline, |raft| raft.propose(proposal)).await;
             }
             if let Some(term) = self.admit(request, id, deadline).await? {
-                return self.propose_in(term, id, data, deadline).await;
+                let proposal = Proposal { id, data, term: Some(term) };
+                return self.propose_admitted(id, deadline, |raft| raft.propose(proposal)).await;
             }
             if let Some(url) = self.leader_url()
                 && let Some(result) = self.propose_at(&url, id, data.clone(), deadline).await?
@@ -75,7 +76,12 @@ impl Member {
             return Ok(ForwardedProposal::NotHere);
         }
         let Some(term) = self.admit(request, id, deadline).await? else { return Ok(ForwardedProposal::NotHere) };
-        match self.propose_in(term, id, data, deadline).await? {
+        let propose = |raft: &RaftHandle| {
+            // The other member evaluates the lists of a txn itself.
+            self.0.waiters.waive_response(id);
+            raft.propose(Proposal { id, data, term: Some(term) })
+        };
+        match self.propose_admitted(id, deadline, propose).await? {
             Some(Err(Error::LeaderChanged)) => Ok(ForwardedProposal::NotHere),
             _ => Ok(ForwardedProposal::Proposed),
         }
@@ -123,16 +129,14 @@ impl Member {
         }
     }
 
-    /// Proposes a request that was admitted in this term.
-    async fn propose_in(
+    /// Does the same as [`Member::wait_for`] for a request that [`Member::admit`] has counted.
+    async fn propose_admitted(
         &self,
-        term: u64,
         id: u64,
-        data: Bytes,
         deadline: Deadline,
+        propose: impl FnOnce(&RaftHandle) -> Result<(), QueueError>,
     ) -> Result<Option<ApplyResult>, Status> {
-        let proposal = Proposal { id, data, term: Some(term) };
-        let waited = self.wait_for(id, deadline, |raft| raft.propose(proposal)).await;
+        let waited = self.wait_for(id, deadline, propose).await;
         if waited.is_err() {
             // The request was not even queued.
             self.0.quotas.done(std::iter::once(id));

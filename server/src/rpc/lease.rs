@@ -11,7 +11,7 @@ use super::rights;
 use crate::{apply::Outcome, maintenance::alarms::LEASE_COST, member::Member};
 
 /// A list of a lease's keys that needs less memory than this does not wait for others.
-const SHORT_KEY_LIST: usize = 64 << 10;
+const SHORT_KEY_LIST: usize = 1 << 20;
 /// The memory of the longer lists that are made at a time. A list above it runs alone. With a large value, the leader
 /// is too busy with them to send heartbeats.
 pub(crate) const KEY_LIST_BYTES_MAX: usize = 8 << 20;

@@ -74,7 +74,8 @@ pub enum StartError {
     /// The log and the db file have no member in common.
     #[error(
         "the log in {log} and the db file {db} belong to different clusters; check --wal-dir and --data-dir. To use a \
-         backup, run: forebay utl snapshot restore FILE --data-dir NEW_DIR"
+         backup, run: forebay utl snapshot restore FILE --data-dir NEW_DIR --bump-revision 1000000000 \
+         --mark-compacted"
     )]
     ForeignLog {
         /// The directory of the log.
@@ -147,8 +148,8 @@ fn remedy(is_damage: bool) -> &'static str {
         true => {
             "; `forebay utl check` finds any other damage. In a cluster, repair the member from the others: forebay \
              utl heal --data-dir DIR --endpoints HOST:PORT of another member, then start it again. For a single \
-             member, restore a backup: forebay utl snapshot restore FILE --data-dir NEW_DIR, with the member's \
-             --name, --initial-cluster and --initial-advertise-peer-urls"
+             member, restore a backup: forebay utl snapshot restore FILE --data-dir NEW_DIR --bump-revision \
+             1000000000 --mark-compacted, with the member's --name, --initial-cluster and --initial-advertise-peer-urls"
         }
         false => "",
     }
