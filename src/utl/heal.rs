@@ -174,7 +174,8 @@ async fn replace(
         let problem = match needs_user {
             true => "auth is enabled, so add --user root:PASSWORD",
             false => {
-                "the cluster does not work without this member; start the other members, or if most are lost, restore all from a snapshot"
+                "the cluster does not work without this member; start the other members, or if most are lost, \
+                 restore all from a snapshot"
             }
         };
         Ok(listed.context(problem)?.into_inner())

@@ -35,7 +35,8 @@ async fn a_gateway_warns_about_common_names_if_it_asks_for_no_certificates() {
         std::fs::rename(new, &path).unwrap();
     };
     write_policy(
-        "{namespaces: [{name: first, subjects: [CN=a], prefix: /a/}, {name: mixed, subjects: [CN=b, user=b], prefix: /b/}]}",
+        "{namespaces: [{name: first, subjects: [CN=a], prefix: /a/}, \
+         {name: mixed, subjects: [CN=b, user=b], prefix: /b/}]}",
     );
     let authority = Authority::new_in(dir.path(), "ca");
     let identity = authority.sign("identity", &CertificateSpec::good("gateway"));
@@ -52,7 +53,9 @@ async fn a_gateway_warns_about_common_names_if_it_asks_for_no_certificates() {
     let gateway = Role::start(dir.path(), "gateway", &flags[..4]);
     let log = gateway.log_text();
     assert!(log.contains(WARNING) && log.contains("first") && !log.contains("mixed"), "{log}");
-    write_policy("{flowRules: [{name: second, match: {subjects: [CN=a]}, limits: {requests: 1/s}}]}");
+    write_policy(
+        "{flowRules: [{name: second, matchingPrecedence: 1, match: {subjects: [CN=a]}, limits: {requests: 1/s}}]}",
+    );
     gateway.wait_until("a second warning", async || gateway.log_text().matches(WARNING).count() == 2).await;
 }
 

@@ -53,8 +53,8 @@ changes! {
     revoke_permission: AuthRoleRevokePermissionRequest => auth_role_revoke_permission, AuthRoleRevokePermissionResponse;
 }
 
-/// Serves a request that only reads users or roles. Like etcd, it proposes an entry nevertheless. `read` runs after that
-/// entry is applied, so it sees all earlier changes.
+/// Serves a request that only reads users or roles. Like etcd, it proposes an entry nevertheless. `read` runs after
+/// that entry is applied, so it sees all earlier changes.
 async fn propose_and_read<M: Message + Default + Clone, T>(
     member: &Member,
     request: Request,

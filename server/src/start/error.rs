@@ -75,7 +75,7 @@ pub enum StartError {
     #[error(
         "the log in {log} and the db file {db} belong to different clusters; check --wal-dir and --data-dir. To use a \
          backup, run: forebay utl snapshot restore FILE --data-dir NEW_DIR --bump-revision 1000000000 \
-         --mark-compacted"
+         --mark-compacted, with the member's --name, --initial-cluster and --initial-advertise-peer-urls"
     )]
     ForeignLog {
         /// The directory of the log.

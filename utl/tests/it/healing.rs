@@ -3,11 +3,14 @@
 
 use std::{fs, time::Duration};
 
-use forebay_storage::data_dir::UnfinishedMarker;
+use forebay_storage::{
+    data_dir::UnfinishedMarker,
+    disk::{Disk as _, OsDisk},
+};
 use forebay_utl::{
     check,
     files::{db_path, wal_dir},
-    heal::{Files, Identity},
+    heal::{Files, Identity, scarce_space_beside},
 };
 
 use crate::files::{restore, snapshot};
@@ -40,6 +43,17 @@ fn a_damaged_member_is_replaced_by_an_empty_one() {
     let checks = check::check(&old.data_dir, None, WAIT);
     let log = checks.iter().find(|check| check.what == "log").unwrap().found.as_ref().unwrap();
     assert!(log.starts_with("member beef of cluster ") && log.contains(" 0 entries up to index 0"), "{log}");
+}
+
+#[test]
+fn space_is_scarce_beside_old_files_that_are_larger_than_the_free_space() {
+    let dir = tempfile::tempdir().unwrap();
+    fs::create_dir(dir.path().join("snap")).unwrap();
+    let db = fs::File::create(dir.path().join("snap/db")).unwrap();
+    assert_eq!(scarce_space_beside(dir.path()), None);
+    // The file is sparse, so it takes no space.
+    db.set_len(OsDisk.space(dir.path()).unwrap().free).unwrap();
+    assert!(scarce_space_beside(dir.path()).is_some());
 }
 
 #[test]
