@@ -5,7 +5,7 @@ use forebay_proto::{
     etcdserverpb as pb,
 };
 
-use super::{cases, maintenance::wait_for_storage_version, requests::*};
+use super::{Disturbed, cases, maintenance::wait_for_storage_version, requests::*};
 use crate::{session::Session, streams::WatchComparison};
 
 cases! { "auth":
@@ -299,6 +299,10 @@ async fn watch_permissions(s: &mut Session) -> anyhow::Result<()> {
     s.metadata("token", UNKNOWN_TOKEN);
     let mut stream = s.watch();
     stream.create(watch("a")).await;
+    // A gateway may open its own watch again when auth is enabled. It then takes the token for one that a restarted
+    // member has forgotten, and ends the stream.
+    let is_rechecked = matches!(&stream.end, Some(Err(status)) if status.message().ends_with("must be checked again"));
+    anyhow::ensure!(!is_rechecked, Disturbed);
     s.record_watch("a bad token", &stream, WatchComparison::Messages);
     s.remove_metadata("token");
     s.log_in("alice", "secret").await;

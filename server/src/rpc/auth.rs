@@ -64,6 +64,7 @@ async fn propose_and_read<M: Message + Default + Clone, T>(
     let (parts, message) = grpc::unary::<M>(request, member.config().max_message_bytes()).await?;
     let deadline = member.deadline(&parts.headers)?;
     let caller = member.caller(&parts, deadline).await?;
+    // The entry is boxed, because it would add a kilobyte to each waiting call.
     let entry = Box::new(entry(message.clone()));
     member.propose(&caller, *entry.clone(), deadline).await?;
     Ok(member.auth().read(|store| {
