@@ -19,6 +19,19 @@ use crate::{
     wal::{self, Segment, SegmentName, WalError},
 };
 
+/// The command that makes a data directory from a snapshot, for the hints of errors.
+pub const RESTORE_COMMAND: &str = "forebay utl snapshot restore FILE --data-dir NEW_DIR --bump-revision 1000000000 \
+    --mark-compacted, with the member's --name, --initial-cluster and --initial-advertise-peer-urls";
+
+/// Returns the ways to replace a damaged data directory, for the hints of errors.
+#[must_use]
+pub fn repair_hint() -> String {
+    format!(
+        "in a cluster, repair the member from the others: forebay utl heal --data-dir DIR --endpoints HOST:PORT of \
+         another member, then start it again. For a single member, restore a snapshot: {RESTORE_COMMAND}"
+    )
+}
+
 /// Returns true if `dir` has the content of a data directory's `member`, and so was probably given by mistake.
 #[must_use]
 pub fn is_member_dir(dir: &Path) -> bool {

@@ -7,7 +7,7 @@ use forebay_edge::tls::{
 use serde_json::Value;
 use tokio::net::TcpStream;
 
-use crate::role::{Role, exchange, forebay, free_port, request};
+use crate::role::{Role, exchange, forebay, free_port, replace_policy, request};
 
 const POLICY: &str = "apiVersion: forebay.dev/v1beta1\nkind: TrafficPolicy\nspec:\n  namespaces:\n    \
                       - {name: team, subjects: [user=root], prefix: team/}\n";
@@ -52,10 +52,7 @@ async fn the_namespace_of_the_flag_applies_under_every_version_of_the_policy_fil
     let dir = scratch.path();
     let member = Role::member(dir, &dir.join("data"), "http", &[]);
     let ctl = |at: &Role, words: &str| forebay(dir, &format!("ctl --endpoints=127.0.0.1:{} {words}", at.port));
-    let write_policy = |text: &str| {
-        std::fs::write(dir.join("new.yaml"), text).unwrap();
-        std::fs::rename(dir.join("new.yaml"), dir.join("policy.yaml")).unwrap();
-    };
+    let write_policy = |text: &str| replace_policy(dir, text);
     let with_quota = |objects: u32| {
         let quota = format!("{{name: few, mode: Enforce, prefix: n/a, hard: {{objects: {objects}}}}}");
         format!("apiVersion: forebay.dev/v1beta1\nkind: TrafficPolicy\nspec: {{quotas: [{quota}, {OUTSIDE}]}}")

@@ -246,3 +246,9 @@ pub fn request(path: &str, body: &str) -> String {
 pub fn free_port() -> u16 {
     free_address().unwrap().port()
 }
+
+/// Writes `policy.yaml` in a directory. It replaces the file in one step, so that a reload cannot see half of it.
+pub fn replace_policy(dir: &Path, text: &str) {
+    fs::write(dir.join("new.yaml"), text).unwrap();
+    fs::rename(dir.join("new.yaml"), dir.join("policy.yaml")).unwrap();
+}

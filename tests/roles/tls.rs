@@ -7,7 +7,7 @@ use forebay_edge::tls::{
     test_ca::{Authority, CertificateSpec},
 };
 
-use crate::role::{Role, free_port, program};
+use crate::role::{Role, free_port, program, replace_policy};
 
 /// Starts a server that creates a self-signed certificate in `data`.
 pub fn server(dir: &Path, data: &Path) -> Role {
@@ -30,9 +30,7 @@ async fn a_gateway_warns_about_common_names_if_it_asks_for_no_certificates() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("policy.yaml");
     let write_policy = |spec: &str| {
-        let new = dir.path().join("new.yaml");
-        std::fs::write(&new, format!("apiVersion: forebay.dev/v1beta1\nkind: TrafficPolicy\nspec: {spec}")).unwrap();
-        std::fs::rename(new, &path).unwrap();
+        replace_policy(dir.path(), &format!("apiVersion: forebay.dev/v1beta1\nkind: TrafficPolicy\nspec: {spec}"));
     };
     write_policy(
         "{namespaces: [{name: first, subjects: [CN=a], prefix: /a/}, \

@@ -5,7 +5,12 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use forebay_storage::{data_dir::LockError, db, schema, snap::SnapError, wal::WalError};
+use forebay_storage::{
+    data_dir::{LockError, repair_hint},
+    db, schema,
+    snap::SnapError,
+    wal::WalError,
+};
 
 /// Every error of a command.
 #[derive(Debug, thiserror::Error)]
@@ -75,11 +80,6 @@ impl Error {
     /// Returns advice for this error, if possible as a command to run.
     #[must_use]
     pub fn hint(&self) -> Option<String> {
-        const RESTORE: &str = "in a cluster, repair the member from the others: forebay utl heal --data-dir DIR \
-                               --endpoints HOST:PORT of another member. For a single member, restore a snapshot: \
-                               forebay utl snapshot restore FILE --data-dir NEW_DIR --bump-revision 1000000000 \
-                               --mark-compacted, with the member's --name, --initial-cluster and \
-                               --initial-advertise-peer-urls";
         match self {
             Self::Refused { hint, .. } => hint.clone(),
             Self::Lock(LockError::Locked { .. })
@@ -89,11 +89,11 @@ impl Error {
                     .to_owned(),
             ),
             Self::Db(db::Error::NoMeta { .. }) => {
-                Some(format!("this is not a db file, or its meta pages are damaged: {RESTORE}"))
+                Some(format!("this is not a db file, or its meta pages are damaged: {}", repair_hint()))
             }
-            Self::Schema { .. } => Some(RESTORE.to_owned()),
-            Self::Db(error) if error.is_damage() => Some(RESTORE.to_owned()),
-            Self::Wal(error) if error.is_damage() => Some(RESTORE.to_owned()),
+            Self::Schema { .. } => Some(repair_hint()),
+            Self::Db(error) if error.is_damage() => Some(repair_hint()),
+            Self::Wal(error) if error.is_damage() => Some(repair_hint()),
             Self::Snap(SnapError::Broken { .. }) => {
                 Some("the member sets this file aside, and uses an older snapshot file if there is one".to_owned())
             }

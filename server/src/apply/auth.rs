@@ -13,15 +13,15 @@ use crate::{
     backend::BackendOp,
 };
 
-/// The result of a request about users and roles.
+/// The result of a login. Signed tokens are created later, by the member that responds to the client.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum AuthOutcome {
-    /// The state of auth: if it is enabled, and the auth revision.
-    Status { enabled: bool, revision: u64 },
-    /// A login at this auth revision. If the member uses simple tokens, `prefix` is the random part of the token, and
-    /// `index` is that of the entry that assigns it. Signed tokens are created by the member that responds to the
-    /// client.
-    LoggedIn { prefix: String, index: u64, revision: u64 },
+pub struct Login {
+    /// The random part of the token, if the member uses simple tokens.
+    pub prefix: String,
+    /// The index of the entry that assigns a simple token.
+    pub index: u64,
+    /// The auth revision at the login.
+    pub revision: u64,
 }
 
 /// The position of an entry in the log, and the time at which it is applied.
@@ -52,10 +52,6 @@ pub fn apply_request(
             store.disable(ops);
             Ok(())
         })
-    } else if r.auth_status.is_some() {
-        Ok(Outcome::Auth(
-            auth.read(|store| AuthOutcome::Status { enabled: store.is_enabled(), revision: store.revision() }),
-        ))
     } else if let Some(request) = &r.authenticate {
         log_in(auth, request, position)
     } else if let Some(request) = &r.auth_user_add {
@@ -70,7 +66,8 @@ pub fn apply_request(
         change(auth, ops, |store, ops| store.grant_role(request, ops))
     } else if let Some(request) = &r.auth_user_revoke_role {
         change(auth, ops, |store, ops| store.revoke_role(request, ops))
-    } else if r.auth_user_get.is_some()
+    } else if r.auth_status.is_some()
+        || r.auth_user_get.is_some()
         || r.auth_user_list.is_some()
         || r.auth_role_get.is_some()
         || r.auth_role_list.is_some()
@@ -117,5 +114,5 @@ fn log_in(auth: &Auth, request: &InternalAuthenticateRequest, position: EntryPos
         Tokens::None => return Err(Error::AuthFailed),
     }
     let prefix = request.simple_token.clone();
-    Ok(Outcome::Auth(AuthOutcome::LoggedIn { prefix, index: position.index, revision }))
+    Ok(Outcome::Login(Login { prefix, index: position.index, revision }))
 }

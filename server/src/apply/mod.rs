@@ -16,7 +16,7 @@ use forebay_keyspace::eval::{DeleteRangeResult, PutResult, TxnResult};
 use forebay_proto::{Error, etcdserverpb::AlarmMember};
 use tokio::sync::oneshot;
 
-pub use auth::{AuthOutcome, EntryPosition};
+pub use auth::{EntryPosition, Login};
 pub(crate) use entry::{old_announcement, read_entry};
 pub use machine::{ReplicatedState, RestoredState};
 pub use operation_counts::OperationCounts;
@@ -41,8 +41,8 @@ pub enum Outcome {
     LeaseGrant(Grant),
     /// The alarms that were listed or changed.
     Alarm(Vec<AlarmMember>),
-    /// The result of a request about users and roles.
-    Auth(AuthOutcome),
+    /// A login.
+    Login(Login),
     /// Success, without any data.
     Done,
 }

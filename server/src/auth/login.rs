@@ -11,7 +11,7 @@ use http::request::Parts;
 use tonic::Status;
 
 use crate::{
-    apply::{AuthOutcome, Outcome},
+    apply::{Login, Outcome},
     auth::{Caller, CombineQueue, Credentials, IdentityLookup, Tokens, new_prefix},
     member::{Deadline, Member, queue_error_status},
     version::Version,
@@ -118,7 +118,7 @@ impl Member {
             let request = InternalRaftRequest { authenticate: Some(authenticate), ..Default::default() };
             // The check may have waited long behind other logins.
             let answer = self.propose(&Caller::nobody(), request, self.deadline(&parts.headers)?).await?;
-            let Outcome::Auth(AuthOutcome::LoggedIn { prefix, index, revision }) = answer else {
+            let Outcome::Login(Login { prefix, index, revision }) = answer else {
                 unreachable!("a login was proposed")
             };
             // The password may have changed since it was checked. That change revoked the tokens of the old password,

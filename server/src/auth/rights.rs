@@ -11,7 +11,7 @@ use forebay_proto::{
     Error, KeyRange,
     authpb::User,
     etcdserverpb::{
-        DeleteRangeRequest, InternalRaftRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, request_op::Request,
+        DeleteRangeRequest, InternalRaftRequest, PutRequest, RangeRequest, TxnRequest, request_op::Request,
     },
 };
 use parking_lot::Mutex;
@@ -112,17 +112,22 @@ impl<'s> Rights<'s> {
 
     /// Checks that the caller may make this put.
     pub fn put(&self, request: &PutRequest, lessor: &Mutex<Lessor>) -> Result<(), Error> {
-        self.put_with(request, &mut |lease| self.write_lease(lease, lessor))
+        self.put_in_txn(request, lessor, &mut BTreeSet::new())
     }
 
-    fn put_with(
+    /// Checks a put. Its lease is skipped if it is in `checked`, because the check of a lease can take milliseconds, and
+    /// all puts of a txn may have the same one.
+    fn put_in_txn(
         &self,
         request: &PutRequest,
-        check_lease: &mut impl FnMut(i64) -> Result<(), Error>,
+        lessor: &Mutex<Lessor>,
+        checked: &mut BTreeSet<i64>,
     ) -> Result<(), Error> {
         let key = KeyRange::Key(request.key.clone());
         self.write(&key)?;
-        check_lease(request.lease)?;
+        if request.lease == 0 || checked.insert(request.lease) {
+            self.write_lease(request.lease, lessor)?;
+        }
         if request.prev_kv { self.read(&key) } else { Ok(()) }
     }
 
@@ -135,33 +140,25 @@ impl<'s> Rights<'s> {
 
     /// Checks that the caller may run this transaction, whichever branch is taken.
     pub fn txn(&self, request: &TxnRequest, lessor: &Mutex<Lessor>) -> Result<(), Error> {
-        // The check of a lease can take milliseconds, and all puts may have the same one.
-        let mut checked = BTreeSet::new();
-        self.txn_with(request, &mut |lease| match lease != 0 && !checked.insert(lease) {
-            true => Ok(()),
-            false => self.write_lease(lease, lessor),
-        })
+        self.nested_txn(request, lessor, &mut BTreeSet::new())
     }
 
-    fn txn_with(
+    fn nested_txn(
         &self,
         request: &TxnRequest,
-        check_lease: &mut impl FnMut(i64) -> Result<(), Error>,
+        lessor: &Mutex<Lessor>,
+        checked: &mut BTreeSet<i64>,
     ) -> Result<(), Error> {
         for compare in &request.compare {
             self.read(&KeyRange::new(compare.key.clone(), compare.range_end.clone()))?;
         }
-        request.success.iter().chain(&request.failure).try_for_each(|op| self.op(op, check_lease))
-    }
-
-    fn op(&self, op: &RequestOp, check_lease: &mut impl FnMut(i64) -> Result<(), Error>) -> Result<(), Error> {
-        match &op.request {
+        request.success.iter().chain(&request.failure).try_for_each(|op| match &op.request {
             Some(Request::RequestRange(range)) => self.range(range),
-            Some(Request::RequestPut(put)) => self.put_with(put, check_lease),
+            Some(Request::RequestPut(put)) => self.put_in_txn(put, lessor, checked),
             Some(Request::RequestDeleteRange(delete)) => self.delete_range(delete),
-            Some(Request::RequestTxn(txn)) => self.txn_with(txn, check_lease),
+            Some(Request::RequestTxn(txn)) => self.nested_txn(txn, lessor, checked),
             None => Ok(()),
-        }
+        })
     }
 
     /// Checks that the caller may revoke or renew a lease, or attach another key. The caller needs write permission for

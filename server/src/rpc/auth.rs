@@ -6,7 +6,6 @@ use prost::Message;
 use tonic::Status;
 
 use crate::{
-    apply::{AuthOutcome, Outcome},
     auth::{AuthNeed, AuthStore, Rights, check_length, to_entry},
     member::{Deadline, Member, queue_error_status},
 };
@@ -23,11 +22,11 @@ async fn decode_and_propose<M: Message + Default>(
     member: &Member,
     request: Request,
     entry: impl FnOnce(M) -> InternalRaftRequest,
-) -> Result<Outcome, Status> {
+) -> Result<(), Status> {
     let (parts, message) = grpc::unary::<M>(request, member.config().max_message_bytes()).await?;
     let deadline = member.deadline(&parts.headers)?;
     let caller = member.caller(&parts, deadline).await?;
-    member.propose(&caller, entry(message), deadline).await
+    member.propose(&caller, entry(message), deadline).await.map(drop)
 }
 
 /// Methods that change something, and return only a header.
@@ -95,22 +94,17 @@ reads! {
     roles: AuthRoleListRequest => auth_role_list, AuthRoleListResponse { roles: |store, _| Ok(store.role_names()) };
 }
 
-async fn ordered_status(member: &Member, request: Request) -> Result<Response, Status> {
-    let entry = |status| InternalRaftRequest { auth_status: Some(status), ..Default::default() };
-    let Outcome::Auth(AuthOutcome::Status { enabled, revision }) = decode_and_propose(member, request, entry).await?
-    else {
-        unreachable!("a request for the status was proposed")
-    };
-    Ok(grpc::reply_message(&AuthStatusResponse { header: Some(member.header()), enabled, auth_revision: revision }))
-}
-
 pub(super) async fn status(member: &Member, request: Request) -> Result<Response, Status> {
-    if !member.has_members_before_3_5() {
-        return ordered_status(member, request).await;
-    }
-    let (parts, _) = grpc::unary::<AuthStatusRequest>(request, member.config().max_message_bytes()).await?;
-    member.linearize(member.deadline(&parts.headers)?).await?;
-    let (enabled, auth_revision) = member.auth().read(|store| (store.is_enabled(), store.revision()));
+    let read = |store: &AuthStore| (store.is_enabled(), store.revision());
+    let (enabled, auth_revision) = if member.has_members_before_3_5() {
+        // Members of etcd 3.4 cannot apply this entry.
+        let (parts, _) = grpc::unary::<AuthStatusRequest>(request, member.config().max_message_bytes()).await?;
+        member.linearize(member.deadline(&parts.headers)?).await?;
+        member.auth().read(read)
+    } else {
+        let entry = |status| InternalRaftRequest { auth_status: Some(status), ..Default::default() };
+        propose_and_read(member, request, entry, |store, _| Ok(read(store))).await?
+    };
     Ok(grpc::reply_message(&AuthStatusResponse { header: Some(member.header()), enabled, auth_revision }))
 }
 

@@ -52,14 +52,14 @@ pub(super) async fn time_to_live(member: &Member, request: Request) -> Result<Re
     }
     let caller = member.caller(&parts, deadline).await?;
     member.auth().authorize(&caller, |rights| rights.read_lease(query.id, &member.0.lessor))?;
-    let _permit = match memory_for_keys(member, query.id, KEY_LIST_BYTES_MAX) {
-        ..SHORT_KEY_LIST => None,
+    let (needed, _permit) = match memory_for_keys(member, query.id, KEY_LIST_BYTES_MAX) {
+        bytes @ ..SHORT_KEY_LIST => (bytes, None),
         bytes => {
             let permit = member.0.key_lists.acquire_many(bytes as u32);
-            Some(timeout_at(deadline.at().into(), permit).await.map_err(|_| deadline.passed())?)
+            let permit = timeout_at(deadline.at().into(), permit).await.map_err(|_| deadline.passed())?;
+            (memory_for_keys(member, query.id, usize::MAX), Some(permit))
         }
     };
-    let needed = memory_for_keys(member, query.id, usize::MAX);
     member.memory().check_response(needed).map_err(value_error_status)?;
     let answer = member.time_to_live(query, deadline).await?;
     blocking::convert(needed, || {
@@ -88,9 +88,9 @@ pub(super) async fn leases(member: &Member, request: Request) -> Result<Response
     let (parts, _) = rights::unary::<LeaseLeasesRequest>(member, request).await?;
     let caller = member.caller(&parts, member.deadline(&parts.headers)?).await?;
     let leases = member.lessor().list();
-    member
-        .auth()
-        .authorize(&caller, |rights| leases.iter().try_for_each(|id| rights.read_lease(*id, &member.0.lessor)))?;
+    member.auth().authorize(&caller, |rights| {
+        rights.admin().or_else(|_| leases.iter().try_for_each(|id| rights.read_lease(*id, &member.0.lessor)))
+    })?;
     let leases = leases.into_iter().map(|id| LeaseStatus { id }).collect();
     Ok(grpc::reply_message(&LeaseLeasesResponse { header: Some(member.header()), leases }))
 }
