@@ -200,6 +200,11 @@ impl Version {
         (!self.is_shared()).then(|| self.copy())
     }
 
+    /// The address of the allocation.
+    pub(crate) fn address(&self) -> usize {
+        self.0.heap_ptr().addr()
+    }
+
     fn copy(&self) -> Version {
         let header = RecordHeader { age: AtomicU8::new(self.age()), ..*self.header() };
         Version(ThinArc::from_header_and_slice(header, &self.0.slice))

@@ -6,6 +6,7 @@ pub(crate) mod hostile;
 use std::time::{Duration, Instant};
 
 use forebay_conformance::{
+    cases::requests::{Operation as _, always, put},
     cluster::Cluster,
     session,
     target::{Target, TargetKind, require},
@@ -31,6 +32,7 @@ tests! {
     OwnCore a_compaction_returns_memory_of_a_small_store_too = within(check_compaction(4_000, 10 << 10, 10));
     OwnCore keys_beyond_the_memory_limit_and_a_limit_below_the_keys_are_refused;
     OwnCore a_full_member_is_freed_by_deletes_and_compactions_in_quick_turns;
+    OwnCore a_full_member_returns_the_memory_of_keys_that_were_written_between_others;
     OwnCore a_full_follower_that_catches_up_waits_for_its_compactions;
     OwnCore deletes_without_a_compaction_are_refused_while_the_member_can_still_start;
     OwnCore a_member_that_is_full_of_leased_keys_serves_and_restarts_after_their_end;
@@ -274,6 +276,46 @@ async fn a_full_member_is_freed_by_deletes_and_compactions_in_quick_turns() -> a
         target.restart_as(TargetKind::Server, &SLOW_COMPACTIONS).await
     })
     .await
+}
+
+/// Keys of ten prefixes are written in turns, so that deleting some prefixes empties no page of memory.
+async fn a_full_member_returns_the_memory_of_keys_that_were_written_between_others() -> anyhow::Result<()> {
+    within(async {
+        let (target, mut kv) = member(&["--memory-limit=128MiB"]).await?;
+        let mut puts = (0..200_000).map(|n| put(format!("{}/{n:0900}", n % 10), "").op());
+        loop {
+            let puts: Vec<_> = puts.by_ref().take(128).collect();
+            assert!(!puts.is_empty(), "the member has never become full");
+            match kv.txn(always(puts)).await {
+                Err(status) if status.code() == Code::ResourceExhausted => break,
+                result => drop(result?),
+            }
+        }
+        let (full, began) = (target.anonymous_memory()?, Instant::now());
+        for prefix in 0..3 {
+            let [key, range_end] = [prefix, prefix + 1].map(|prefix| prefix.to_string().into());
+            let delete = DeleteRangeRequest { key, range_end, prev_kv: false };
+            // A full process refuses calls for a moment.
+            while let Err(status) = delete_and_wait_for_compaction(&mut kv, &delete).await {
+                assert!(began.elapsed() < Duration::from_secs(40), "{status}");
+                tokio::time::sleep(Duration::from_millis(100)).await;
+            }
+        }
+        // The last compaction keeps the tombstones of its own revision, so a fifth of the keys is gone.
+        while let used = target.anonymous_memory()?
+            && used > full / 10 * 9
+        {
+            assert!(began.elapsed() < Duration::from_secs(50), "{used} of {full} bytes are still in use");
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+        Ok(())
+    })
+    .await
+}
+
+async fn delete_and_wait_for_compaction(kv: &mut KvClient<Channel>, delete: &DeleteRangeRequest) -> Result<(), Status> {
+    let revision = kv.delete_range(delete.clone()).await?.into_inner().header.unwrap_or_default().revision;
+    kv.compact(CompactionRequest { revision, physical: true }).await.map(drop)
 }
 
 async fn a_full_follower_that_catches_up_waits_for_its_compactions() -> anyhow::Result<()> {

@@ -1,13 +1,17 @@
 //! The thread that frees memory: it evicts values near the limit, and returns what compactions have freed.
 
 use std::{
+    ops::Range,
     sync::{Arc, Weak, atomic::Ordering},
     thread,
     time::{Duration, Instant},
 };
 
 use forebay_edge::process_memory::resident;
-use forebay_keyspace::{Keyspace, evict::Evictor};
+use forebay_keyspace::{
+    Keyspace,
+    evict::{Evictor, STRIPES},
+};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
@@ -35,6 +39,10 @@ const FULL_PERCENT: u64 = 93;
 const SHORTAGE_MAX: Duration = Duration::from_secs(10);
 /// Free memory is returned for this long after a compaction, because shrinking the db file needs buffers again.
 const RELEASE_FOR: Duration = Duration::from_secs(10);
+/// The part of the limit that keys must have given up before it is worth moving all others.
+const EVACUATE_PERCENT: u64 = 3;
+/// The most stripes in one pass of an evacuation. With more, many copies would land in the stripes that are emptied.
+const STRIPES_PER_PASS_MAX: u64 = 16;
 
 /// The state of the thread.
 pub(super) struct Reclaimer {
@@ -51,6 +59,10 @@ pub(super) struct Reclaimer {
     compacted: (Option<i64>, Instant),
     /// The memory in use when the keys were last visited.
     used_then: u64,
+    /// The most memory that keys have taken since the last evacuation.
+    keys_peak: u64,
+    /// The stripes that an evacuation has still to visit, modulo [`STRIPES`].
+    unmoved: Range<usize>,
     /// The beginning of the time at [`FULL_PERCENT`] or above.
     short_since: Option<Instant>,
 }
@@ -76,6 +88,8 @@ impl Reclaimer {
             compacted: (compacted, Instant::now()),
             evictor: Evictor::new(reader, KEPT_VALUES),
             used_then: 0,
+            keys_peak: 0,
+            unmoved: 0..0,
             short_since: None,
         }
     }
@@ -85,10 +99,14 @@ impl Reclaimer {
         while let Some(committed) = self.backend.upgrade().map(|backend| backend.committed_revision()) {
             let stored = committed.max(self.loaded);
             self.return_compacted(stored);
+            let began = Instant::now();
             if let Some(used) = resident() {
                 self.step(used, stored);
             }
-            thread::park_timeout(INTERVAL);
+            match self.unmoved.is_empty() {
+                true => thread::park_timeout(INTERVAL),
+                false => self.evacuate(began.elapsed().max(PAUSE_MIN)),
+            }
         }
     }
 
@@ -109,6 +127,7 @@ impl Reclaimer {
         }
         // A member that stops has no lessor, and must not report that memory has become free.
         let Some(leases) = self.lessor.upgrade().map(|lessor| lessor.lock().memory()) else { return };
+        self.keys_peak = self.keys_peak.max(self.evictor.memory().keys);
         let keys = self.evictor.memory().keys + leases.table + leases.tombstones;
         // In a smaller process, the last measurement may be old.
         let values = if used >= self.limit.part(KEYS_HIGH_PERCENT) { self.evictor.memory().values } else { 0 };
@@ -142,6 +161,11 @@ impl Reclaimer {
             if resident().is_some_and(|used| used > live + live / 4) {
                 self.repack(live, stored);
             }
+            let has_shrunk = self.keys_peak >= self.evictor.memory().keys + self.limit.part(EVACUATE_PERCENT);
+            if has_shrunk && resident().is_some_and(|used| used >= self.limit.part(EVICT_PERCENT)) {
+                self.keys_peak = 0;
+                self.unmoved.end = self.unmoved.start + STRIPES;
+            }
             self.compacted = (Some(revision), Instant::now());
         }
         if self.compacted.1.elapsed() < RELEASE_FOR {
@@ -158,6 +182,21 @@ impl Reclaimer {
         match live <= PACK_BYTES_MAX.min(self.limit.part(PACK_PERCENT)) {
             true => self.evictor.pack(&has_room, stored, self.allocator.packed),
             false => self.evictor.repack(&has_room),
+        }
+    }
+
+    /// Frees pages when there is no room for [`Reclaimer::repack`]. Each pass copies only as much as fits. Returns after
+    /// about this time, so that evictions go on.
+    fn evacuate(&mut self, time: Duration) {
+        let (began, stripe_bytes) = (Instant::now(), self.evictor.memory().total() / STRIPES as u64);
+        while !self.unmoved.is_empty() && began.elapsed() < time {
+            let room = resident().map_or(0, |used| self.limit.part(EVICT_PERCENT).saturating_sub(used));
+            let fitting = (room / stripe_bytes.max(1)).clamp(1, STRIPES_PER_PASS_MAX) as usize;
+            let (first, count) = (self.unmoved.start % STRIPES, fitting.min(self.unmoved.len()));
+            let stripes = first..STRIPES.min(first + count);
+            self.evictor.evacuate(&stripes);
+            self.unmoved.start += stripes.len();
+            (self.allocator.release)();
         }
     }
 
