@@ -197,6 +197,48 @@ def a_cluster_is_restored_from_its_last_member(reader: Reader) -> None:
     reader.run(f"test -L {HOSTS[0]}; test -d disk/member.~1~")
 
 
+def members_are_added_moved_and_removed(reader: Reader) -> None:
+    ctl = f"forebay ctl --endpoints {HOSTS[0]}:2379"
+
+    def start(name: str, host: str, *expected: str, flags: str = "", setup: str = ":") -> None:
+        peer, client = f"http://{host}:2380", f"http://{host}:2379"
+        reader.start(
+            f"{setup}; echo $$ > {name}.pid; exec forebay server --name {name} {flags} --listen-peer-urls {peer} "
+            f"--initial-advertise-peer-urls {peer} --listen-client-urls {client} --advertise-client-urls {client}",
+            *expected,
+        )
+
+    def stop(name: str, host: str) -> None:
+        reader.run(f"kill $(cat {name}.pid)")
+        reader.until(f"! ss -Hlt src {host} | grep .")
+
+    def change(verb: str, name: str, host: str) -> str:
+        url, found = f"http://{host}:2380", f"$({ctl} member list | grep ', {name},' | cut -d, -f1)"
+        values = {"forebay ctl": ctl, "NAME": name, "PEER_URL": url, "NEW_URL": url, "ID": found}
+        command = code("docs/MEMBERS.md", f"member {verb}").strip()
+        return re.sub("|".join(values), lambda word: values[word[0]], command)
+
+    start("a", HOSTS[0])
+    reader.until(f"{ctl} put last write")
+    reader.run(f"{ctl} member add typo --peer-urls http://{HOSTS[1]}:238")
+    stop("a", HOSTS[0])
+    start("a", HOSTS[0], "take the flag away", flags="--force-new-cluster")
+    reader.until(f"{ctl} get last | grep write")
+
+    reader.until(change("add", "b", HOSTS[1]) + " > added")
+    variables = "export $(grep '^ETCD_INITIAL_CLUSTER' added | xargs)"
+    start("b", HOSTS[1], "--initial-cluster-state=existing", setup=f"{variables}; unset ETCD_INITIAL_CLUSTER_STATE")
+    start("b", HOSTS[1], "ready to serve", setup=variables)
+    stop("b", HOSTS[1])
+    start("b", HOSTS[2], f"member update [0-9a-f]+ --peer-urls http://{HOSTS[2]}:2380")
+    reader.until(change("update", "b", HOSTS[2]))
+    reader.until(change("promote", "b", HOSTS[2]))
+    reader.until(f"{ctl} endpoint health --cluster")
+    reader.until(change("remove", "b", HOSTS[2]))
+    reader.until(f"! ss -Hlt src {HOSTS[2]} | grep .")
+    reader.until(f"{ctl} put last again")
+
+
 def main() -> None:
     if sys.argv[1:] != ["--isolated"]:
         os.execvp("unshare", ["unshare", "--net", sys.executable, __file__, "--isolated"])
@@ -214,6 +256,7 @@ def main() -> None:
         a_benchmark,
         a_rust_program,
         a_cluster_is_restored_from_its_last_member,
+        members_are_added_moved_and_removed,
     ]:
         with (
             tempfile.TemporaryDirectory(prefix="manual-") as folder,

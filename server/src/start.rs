@@ -51,7 +51,7 @@ use crate::{
         upkeep,
     },
     member::{Member, MemberEnd, MemberInner},
-    membership::{announce, bootstrap, cluster::ClusterView, cluster_version, downgrade, history},
+    membership::{announce, bootstrap, cluster::ClusterView, cluster_version, downgrade, history, peer_urls},
     metrics::{self, Metrics},
     peer::{PeerClient, PeerIdentity, PeerMetrics, PeerService, Peers, SnapshotReceiver, Timeouts, id_text},
     propose::waiters::{RequestIds, Waiters},
@@ -116,6 +116,9 @@ pub async fn start_on(
         }
     };
     let (bootstrap, others) = plan.map(|plan| (plan.bootstrap, plan.others)).unzip();
+    if config.force_new_cluster && lacks_data_of_others(&state, log.as_ref(), bootstrap.as_ref()) {
+        return Err(StartError::NothingToForce(config.data_dir));
+    }
     let (task_config, task_memory) = (config.clone(), memory.clone());
     let (log, db, state, repairs, version_changed_at, has_v2_keys) = blocking(move || {
         let mut log = match log {
@@ -149,6 +152,9 @@ pub async fn start_on(
     let (member_id, cluster_id) = (log.member_id(), log.cluster_id());
     if state.membership.removed.contains(&member_id) {
         return Err(StartError::Removed(id_text(member_id)));
+    }
+    if let Some(own) = state.membership.members.iter().find(|member| member.id == member_id) {
+        spawn(peer_urls::warn_if_moved(own.clone(), config.advertise_peer_urls.clone()));
     }
     let identity = PeerIdentity { member_id, cluster_id, peer_urls: config.advertise_peer_urls.clone() };
     let metrics = Metrics::register(registry)?;
@@ -360,13 +366,24 @@ fn open_files(config: &Config, memory: &MemoryLimit, disk: Arc<dyn Disk>) -> Res
     Ok((dir, db, state, log))
 }
 
+/// Returns true if the member has never had any data, and is not the only one of its cluster.
+fn lacks_data_of_others(state: &StoredState, log: Option<&raft::OpenedLog>, plan: Option<&raft::Bootstrap>) -> bool {
+    let founders = match log {
+        Some(log) => log.founders(),
+        None => plan.map(|plan| plan.members.len()),
+    };
+    // The db file may be a backup.
+    let is_unused = |founders: usize| state.applied.index <= founders as u64 && state.keyspace.reader().revision() <= 1;
+    founders.is_some_and(|founders| founders != 1 && is_unused(founders))
+}
+
 /// Returns true if the member would continue a db file with the log of another cluster.
 fn would_mix_clusters(config: &Config, state: &StoredState, log: &raft::OpenedLog) -> Result<bool, StartError> {
     let index = state.applied.index;
     // A restore by etcdctl 3.4 leaves the backup's members in the db file, until the new ones publish themselves. Up to
     // 3.5, a new cluster can also start from a plain copy of a backup.
     let is_just_restored =
-        history::may_have_stale_members(state) && (log.begins_with_restore_at(index) || log.is_new());
+        history::may_have_stale_members(state) && (log.begins_with_restore_at(index) || log.founders().is_some());
     // With this flag, people use a backup as the db file. That is safe if the log adds nothing to it.
     let starts_from_backup = config.force_new_cluster && !log.has_committed_after(index);
     Ok(!is_just_restored && !starts_from_backup && log.is_foreign_to(index, &state.membership.members)?)

@@ -46,6 +46,9 @@ pub enum BootstrapError {
          --initial-cluster-state=existing"
     )]
     AlreadyBootstrapped(String),
+    /// A running cluster waits for this member, which would found another one.
+    #[error("a running cluster has added this peer URL as member {0}; start with --initial-cluster-state=existing")]
+    AlreadyAdded(String),
     /// No member of the running cluster answers.
     #[error(
         "cannot fetch cluster info from peer urls: {reason}; start one of the other members, or check --initial-cluster"
@@ -56,7 +59,8 @@ pub enum BootstrapError {
     },
     /// The list differs from the members of the running cluster.
     #[error(
-        "--initial-cluster does not list the members of the running cluster: {0}; copy it from `etcdctl member add`"
+        "--initial-cluster does not list the members of the running cluster: {0}; copy it from `etcdctl member add`. If \
+         the cluster has a wrong URL, correct that with `etcdctl member update`"
     )]
     MembersMismatch(String),
     /// The version of the running cluster is too old or too new.
@@ -177,7 +181,8 @@ fn own<'m>(config: &Config, listed: &'m [MemberRecord]) -> Result<&'m MemberReco
     own.ok_or_else(|| BootstrapError::NotListed(config.name.clone()))
 }
 
-/// Starts a new cluster. Fails if the other members report that this member has already been started.
+/// Starts a new cluster. Fails if the other members report that this member has already been started, or was added to
+/// their cluster.
 async fn found(
     config: &Config,
     client: &PeerClient,
@@ -185,9 +190,14 @@ async fn found(
     own: MemberRecord,
 ) -> Result<BootstrapPlan, BootstrapError> {
     let known = fetch_members(client, &members, own.id, config.bootstrap_timeout()).await;
-    let has_started = |member: &MemberRecord| member.id == own.id && !member.client_urls.is_empty();
-    if known.is_ok_and(|(_, members)| members.iter().any(has_started)) {
-        return Err(BootstrapError::AlreadyBootstrapped(id_text(own.id)));
+    for member in known.map(|(_, members)| members).unwrap_or_default() {
+        if member.id == own.id && !member.client_urls.is_empty() {
+            return Err(BootstrapError::AlreadyBootstrapped(id_text(own.id)));
+        }
+        // Only `member add` leaves a member without a name.
+        if member.name.is_empty() && peer_urls::are_same(&member.peer_urls, &own.peer_urls).await {
+            return Err(BootstrapError::AlreadyAdded(id_text(member.id)));
+        }
     }
     Ok(new_cluster(members, own.id))
 }

@@ -3,7 +3,10 @@
 use std::{net::SocketAddr, time::Duration};
 
 use forebay_edge::dns::lookup_authority;
+use forebay_storage::snap::MemberRecord;
 use tokio::time::timeout;
+
+use crate::{config::Config, peer::id_text};
 
 /// How long a name may take to resolve. The system waits five seconds for each name server that is down.
 const RESOLVE_MAX: Duration = Duration::from_secs(15);
@@ -22,6 +25,22 @@ pub async fn are_same(ours: &[String], theirs: &[String]) -> bool {
         return false;
     }
     unmatched.is_empty()
+}
+
+/// Warns if the member advertises other peer URLs than those of its record. It works as long as it reaches the others,
+/// but they cannot send it a snapshot.
+pub(crate) async fn warn_if_moved(stored: MemberRecord, advertised: Vec<String>) {
+    // Only the first start needs the flag, so later ones may leave it out.
+    if advertised == Config::default().advertise_peer_urls || are_same(&stored.peer_urls, &advertised).await {
+        return;
+    }
+    tracing::warn!(
+        stored = stored.peer_urls.join(","),
+        "--initial-advertise-peer-urls differs from the URLs at which other members call this one; if it has moved, and \
+         the member list does not show that yet, run: forebay ctl member update {} --peer-urls {}",
+        id_text(stored.id),
+        advertised.join(",")
+    );
 }
 
 /// Returns the scheme with each address of a URL; nothing if it does not resolve.

@@ -191,6 +191,12 @@ impl Link {
         }
     }
 
+    /// Stops this member, because the other one knows it as removed.
+    pub(super) fn report_removal(&self) {
+        tracing::warn!(remote_peer_id = id_text(self.id), "a peer reports that this member was removed");
+        self.network.raft.removed();
+    }
+
     fn show_active(&self, active: i64) {
         self.network.metrics.active.with_label_values(&self.labels()).set(active);
     }
@@ -268,7 +274,7 @@ fn accepted(link: &Link, status: StatusCode, text: &str) -> Result<(), ClientErr
         return Ok(());
     }
     if status == StatusCode::FORBIDDEN && text.contains("removed member") {
-        link.network.raft.removed();
+        link.report_removal();
     }
     Err(ClientError::Status(status, text.to_owned()))
 }

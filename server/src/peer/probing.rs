@@ -25,10 +25,18 @@ pub(super) fn response() -> String {
 pub(super) async fn probe(link: Arc<Link>) {
     let mut ticks = tokio::time::interval(PROBE_INTERVAL);
     let mut next_warning = Instant::now();
+    let mut has_answered = false;
     loop {
         ticks.tick().await;
         let (began, sent_at) = (Instant::now(), SystemTime::now());
-        let Ok(response) = link.network.client.get(&link.url(), "/raft/probing", IO_TIMEOUT).await else { continue };
+        let response = link.network.client.get(&link.url(), "/raft/probing", IO_TIMEOUT).await;
+        let had_answered = std::mem::replace(&mut has_answered, response.is_ok());
+        let Ok(response) = response else { continue };
+        if !had_answered {
+            // A member listens while it starts, and answers only afterwards. That time is not the network's.
+            ticks.reset_immediately();
+            continue;
+        }
         let (took, id) = (began.elapsed(), id_text(link.id));
         link.network.metrics.round_trip_seconds.with_label_values(&[&id]).observe(took.as_secs_f64());
         if let Some(drift) = drift(&response.body, sent_at, took).filter(|drift| *drift > DRIFT_MAX)

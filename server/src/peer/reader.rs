@@ -53,7 +53,7 @@ pub(super) async fn read(link: Arc<Link>, kind: StreamKind) {
                 }
             }
             Err(ClientError::Status(StatusCode::GONE, _)) => {
-                link.network.raft.removed();
+                link.report_removal();
                 return;
             }
             Err(error) => {

@@ -162,10 +162,11 @@ impl OpenedLog {
         index == self.snapshot_index() && index == voters as u64
     }
 
-    /// Returns true if the log has only the entries that found a cluster.
-    pub(crate) fn is_new(&self) -> bool {
+    /// Returns the number of members, if the log has only the entries that found a cluster.
+    pub(crate) fn founders(&self) -> Option<usize> {
         let is_change = |entry: &Entry| entry.r#type() == EntryType::EntryConfChange;
-        self.snapshot_index() == 0 && self.recovered.entries.iter().all(is_change)
+        let entries = &self.recovered.entries;
+        (self.snapshot_index() == 0 && entries.iter().all(is_change)).then_some(entries.len())
     }
 
     /// Returns true if the log has committed entries after this index.
@@ -250,6 +251,7 @@ impl OpenedLog {
         let id = self.member_id();
         let recovered = &mut self.recovered;
         let commit = recovered.hard_state.commit().max(applied);
+        let dropped_entries = recovered.entries.iter().filter(|entry| entry.index() > commit).count();
         recovered.entries.retain(|entry| entry.index() <= commit);
         let conf_state = configuration(&AppliedPosition { index: commit, conf_state: None }, recovered)?;
         let change = |kind: ConfChangeType, node_id: u64, context: Option<String>| ConfChange {
@@ -259,6 +261,12 @@ impl OpenedLog {
             context: context.map(Bytes::from),
         };
         let others = conf_state.voters.iter().chain(&conf_state.learners).filter(|member| **member != id);
+        tracing::warn!(
+            removed_members = others.clone().map(|other| format!("{other:x}")).collect::<Vec<_>>().join(","),
+            dropped_entries,
+            "--force-new-cluster makes this member the only one; take the flag away now, or the next start removes the \
+             members that were added meanwhile"
+        );
         let mut changes: Vec<_> =
             others.map(|other| change(ConfChangeType::ConfChangeRemoveNode, *other, None)).collect();
         if !conf_state.voters.contains(&id) {

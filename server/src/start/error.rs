@@ -2,7 +2,10 @@
 
 use std::{io, path::PathBuf};
 
-use forebay_storage::{data_dir::LockError, db};
+use forebay_storage::{
+    data_dir::{LockError, RESTORE_COMMAND, repair_hint},
+    db,
+};
 use tonic::Status;
 
 use crate::{auth::JwtError, membership::bootstrap::BootstrapError, raft, version::Version};
@@ -74,8 +77,7 @@ pub enum StartError {
     /// The log and the db file have no member in common.
     #[error(
         "the log in {log} and the db file {db} belong to different clusters; check --wal-dir and --data-dir. To use a \
-         backup, run: forebay utl snapshot restore FILE --data-dir NEW_DIR --bump-revision 1000000000 \
-         --mark-compacted, with the member's --name, --initial-cluster and --initial-advertise-peer-urls"
+         backup, run: {RESTORE_COMMAND}"
     )]
     ForeignLog {
         /// The directory of the log.
@@ -113,6 +115,12 @@ pub enum StartError {
         /// The db file.
         db: PathBuf,
     },
+    /// The member would become an empty cluster with the ID of one whose other members have the data.
+    #[error(
+        "--force-new-cluster would remove the other members, but {0} has no data to continue with; check --data-dir, \
+         and that its volume is mounted. To start without data, leave the flag out"
+    )]
+    NothingToForce(PathBuf),
     /// The files belong to a member that was removed from its cluster.
     #[error(
         "member {0} was removed from its cluster and cannot rejoin; add a new member, and start it with a new \
@@ -143,14 +151,9 @@ impl From<LockError> for StartError {
 }
 
 /// Advice for damaged files. A member never repairs damage by guessing, and never serves a damaged file.
-fn remedy(is_damage: bool) -> &'static str {
+fn remedy(is_damage: bool) -> String {
     match is_damage {
-        true => {
-            "; `forebay utl check` finds any other damage. In a cluster, repair the member from the others: forebay \
-             utl heal --data-dir DIR --endpoints HOST:PORT of another member, then start it again. For a single \
-             member, restore a backup: forebay utl snapshot restore FILE --data-dir NEW_DIR --bump-revision \
-             1000000000 --mark-compacted, with the member's --name, --initial-cluster and --initial-advertise-peer-urls"
-        }
-        false => "",
+        true => format!("; `forebay utl check` finds any other damage; {}", repair_hint()),
+        false => String::new(),
     }
 }

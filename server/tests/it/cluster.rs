@@ -529,6 +529,52 @@ async fn a_wiped_member_that_the_leader_does_not_refill_stops_with_advice() {
     member.stop().await;
 }
 
+/// Starts a member without a peer port, which must be refused. Returns the error.
+async fn start_error(config: Config) -> String {
+    let registry = prometheus::Registry::new();
+    let started = forebay_server::start(config, forebay_server::PeerPorts::default(), &registry).await;
+    started.err().expect("the member is refused").to_string()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn force_new_cluster_without_data_is_refused_unless_the_member_is_alone() {
+    let cluster = Cluster::start(3, |_| {}).await;
+    let dir = new_dir();
+    let config = Config { data_dir: dir.path().into(), ..cluster.nodes[0].member.config().clone() };
+    let is_refused = async |initial_state| {
+        let error = start_error(Config { initial_state, force_new_cluster: true, ..config.clone() }).await;
+        assert!(error.contains("has no data to continue with"), "{error}");
+    };
+    is_refused(InitialState::Existing).await;
+    for node in &cluster.nodes {
+        node.member.stop().await;
+    }
+    is_refused(InitialState::New).await;
+    assert!(!dir.path().join("member/wal").exists());
+
+    // A start without the flag waits for the others, and leaves a log that lists them.
+    let registry = prometheus::Registry::new();
+    let waiting = forebay_server::start(config.clone(), forebay_server::PeerPorts::default(), &registry).await.unwrap();
+    waiting.stop().await;
+    drop((waiting, registry));
+    is_refused(InitialState::New).await;
+
+    Node::with(|config| config.force_new_cluster = true).await.put(put("a", "1")).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_added_member_does_not_found_another_cluster() {
+    let cluster = Cluster::start(1, |_| {}).await;
+    let (url, dir) = (port().url, new_dir());
+    let add = MemberAddRequest { peer_ur_ls: vec![url.clone()], is_learner: false };
+    let _: MemberAddResponse = cluster.nodes[0].call("/etcdserverpb.Cluster/MemberAdd", &add).await.unwrap();
+    let mut config = Config { data_dir: dir.path().into(), ..Config::default() };
+    configure(&mut config, "m1", &url, &[cluster.list[0].clone(), ("m1".into(), vec![url.clone()])]);
+    let error = start_error(config).await;
+    assert!(error.contains("start with --initial-cluster-state=existing"), "{error}");
+    assert!(!dir.path().join("member/wal").exists());
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn force_new_cluster_turns_one_of_three_members_into_a_cluster() {
     let mut cluster = Cluster::start(3, |_| {}).await;
