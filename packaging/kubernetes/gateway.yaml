@@ -104,9 +104,12 @@ spec:
           readinessProbe:
             httpGet: {path: /readyz, port: metrics}
             periodSeconds: 5
+            # The check asks etcd. With the default of one second, a slow etcd would make all gateways unready at once.
+            timeoutSeconds: 15
           livenessProbe:
             httpGet: {path: /livez, port: metrics}
             periodSeconds: 10
+            timeoutSeconds: 15
           resources:
             requests: {cpu: 500m, memory: 1Gi}
             limits: {memory: 2560Mi}

@@ -32,9 +32,11 @@ spec:
         failureThreshold: 60
       readinessProbe:
         httpGet: {host: 127.0.0.1, path: /readyz, port: 23811}
+        timeoutSeconds: 15
       livenessProbe:
         httpGet: {host: 127.0.0.1, path: /livez, port: 23811}
         periodSeconds: 10
+        timeoutSeconds: 15
         failureThreshold: 8
       resources:
         requests: {cpu: 100m, memory: 256Mi}
