@@ -43,9 +43,29 @@ groups:
           summary: A port has no room for more connections.
           description: '{{ $labels.instance }} is at the limit {{ $labels.limit }}. It closes idle connections, and delays or refuses new ones.'
           runbook_url: https://github.com/forebay/forebay/blob/main/dashboards/RUNBOOKS.md#forebayconnectionsusedup
+      - alert: ForebayCertificateExpires
+        # The last fifth of its life, and 30 days at most. Programs renew short-lived certificates before that.
+        expr: |-
+          forebay_certificate_not_after_timestamp_seconds - time() < clamp_max(
+            (forebay_certificate_not_after_timestamp_seconds - forebay_certificate_not_before_timestamp_seconds) / 5, 30 * 86400)
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: A certificate expires soon, or has expired.
+          description: '{{ $labels.instance }}: the certificate in {{ $labels.file }} has {{ $value | humanizeDuration }} left.'
+          runbook_url: https://github.com/forebay/forebay/blob/main/dashboards/RUNBOOKS.md#forebaycertificateexpires
 
   - name: forebay-gateway
     rules:
+      - alert: ForebayGatewayDown
+        # Only gateways have the second metric, so the rule needs no name of a job.
+        expr: up == 0 and max_over_time(forebay_mirror_enabled[1d])
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: A gateway does not answer Prometheus.
+          description: '{{ $labels.instance }} is down or unreachable, so its other alerts are silent too.'
+          runbook_url: https://github.com/forebay/forebay/blob/main/dashboards/RUNBOOKS.md#forebaygatewaydown
       - alert: ForebayUpstreamUnreachable
         expr: sum without (endpoint) (forebay_gateway_upstream_connections) == 0
         for: 1m
@@ -141,7 +161,7 @@ groups:
           description: '{{ $labels.instance }} has been behind for {{ $value | humanizeDuration }}. Linearizable reads wait or are passed on; none is stale.'
           runbook_url: https://github.com/forebay/forebay/blob/main/dashboards/RUNBOOKS.md#forebaymirrorstale
       - alert: ForebayMirrorRebuilding
-        expr: sum without (reason) (increase(forebay_mirror_rebuilds_total{reason!="unreachable"}[30m])) > 3
+        expr: sum without (reason) (increase(forebay_mirror_rebuilds_total{reason!~"unreachable|unauthorised|too_old|namespaces"}[30m])) > 3
         labels: {severity: warning}
         annotations:
           summary: A mirror is built anew again and again.

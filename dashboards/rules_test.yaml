@@ -337,6 +337,45 @@ tests:
               summary: The history is not compacted.
               description: 'm1 keeps 6M revisions. The database grows with every write until its quota.'
               runbook_url: https://github.com/forebay/forebay/blob/main/dashboards/RUNBOOKS.md#forebaynobodycompacts
+  - interval: 1m
+    input_series:
+      - series: 'up{instance="g1", job="forebay"}'
+        values: '1 1 0x20'
+      - series: 'forebay_mirror_enabled{instance="g1", job="forebay"}'
+        values: '0 0 stale'
+      - series: 'up{instance="other", job="node"}'
+        values: '0x20'
+    alert_rule_test:
+      - {eval_time: 3m, alertname: ForebayGatewayDown}
+      - eval_time: 20m
+        alertname: ForebayGatewayDown
+        exp_alerts:
+          - exp_labels: {instance: g1, job: forebay, severity: critical}
+            exp_annotations:
+              summary: A gateway does not answer Prometheus.
+              description: 'g1 is down or unreachable, so its other alerts are silent too.'
+              runbook_url: https://github.com/forebay/forebay/blob/main/dashboards/RUNBOOKS.md#forebaygatewaydown
+  # One certificate is valid for an hour, and the other one for a year, of which 31 days are left.
+  - interval: 1m
+    input_series:
+      - series: 'forebay_certificate_not_before_timestamp_seconds{instance="m1", job="forebay", file="/hour.pem"}'
+        values: '0x60'
+      - series: 'forebay_certificate_not_after_timestamp_seconds{instance="m1", job="forebay", file="/hour.pem"}'
+        values: '3600x60'
+      - series: 'forebay_certificate_not_before_timestamp_seconds{instance="m1", job="forebay", file="/year.pem"}'
+        values: '-28857600x60'
+      - series: 'forebay_certificate_not_after_timestamp_seconds{instance="m1", job="forebay", file="/year.pem"}'
+        values: '2678400x60'
+    alert_rule_test:
+      - {eval_time: 47m, alertname: ForebayCertificateExpires}
+      - eval_time: 55m
+        alertname: ForebayCertificateExpires
+        exp_alerts:
+          - exp_labels: {instance: m1, job: forebay, file: /hour.pem, severity: warning}
+            exp_annotations:
+              summary: A certificate expires soon, or has expired.
+              description: 'm1: the certificate in /hour.pem has 5m 0s left.'
+              runbook_url: https://github.com/forebay/forebay/blob/main/dashboards/RUNBOOKS.md#forebaycertificateexpires
   # A quota in Shadow mode refuses nothing, and attempts to reach the upstream list nothing.
   - interval: 1m
     input_series:
@@ -347,6 +386,8 @@ tests:
       - series: 'forebay_quota_enforced{instance="g1", job="forebay", quota="events"}'
         values: '0x20'
       - series: 'forebay_mirror_rebuilds_total{instance="g1", job="forebay", reason="unreachable"}'
+        values: '0+5x20'
+      - series: 'forebay_mirror_rebuilds_total{instance="g1", job="forebay", reason="unauthorised"}'
         values: '0+5x20'
     alert_rule_test:
       - {eval_time: 20m, alertname: ForebayQuotaNearlyUsedUp}

@@ -8,6 +8,7 @@
 
 pub mod backups;
 pub mod certificate_files;
+pub mod certificate_metrics;
 mod checks;
 mod command;
 mod data_dir;
@@ -194,6 +195,7 @@ fn examine(settings: &DoctorSettings, env: &Environment) -> anyhow::Result<Vec<F
             cert: absolute(&settings.cert),
             key: absolute(&settings.key),
             is_insecure: settings.insecure_skip_tls_verify,
+            has_admin_token: crate::observe::authorization().is_some(),
             user: settings.user.split(':').next().unwrap_or_default().to_owned(),
             variables: env.iter().map(|(name, _)| name).filter(|name| name.starts_with("ETCDCTL_")).cloned().collect(),
         },

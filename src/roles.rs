@@ -36,7 +36,7 @@ use self::{
     ports::{BoundPorts, PortHandlers, Ports},
 };
 use crate::{
-    doctor::{backups, certificate_files::CertificateFiles, identify, live::LiveDoctor},
+    doctor::{backups, certificate_files::CertificateFiles, certificate_metrics, identify, live::LiveDoctor},
     flags::{
         gateway::GatewayConfig,
         server_config::{self, ServerConfig},
@@ -352,6 +352,7 @@ fn serve(
         admission.register(&options.names)?;
     }
     limits.full_ports.register(registry)?;
+    certificate_metrics::register(certificates.clone(), registry)?;
     let max_message_bytes = options.max_message_bytes;
     let http = HttpHandler::new(grpc.clone(), probes.clone(), options.clone(), registry)?;
     // The doctor of this process asks in JSON, even if clients may not.
@@ -383,7 +384,8 @@ async fn run_member(member: &Member, on_ready: impl Future<Output = ()>) -> anyh
             return match end {
                 Ok(forebay_server::MemberEnd::Restart) => Ok(RoleExit::Restart),
                 Ok(removed @ forebay_server::MemberEnd::Removed) => Err(anyhow::anyhow!(
-                    "{removed}; to replace it, add a new member, and start that with an empty data directory and \
+                    "{removed}; if another member was started with --force-new-cluster by mistake, stop that one, and \
+                     keep this data. Otherwise add a new member, and start that with a new --data-dir and \
                      --initial-cluster-state existing"
                 )),
                 _ => Err(error.into()),

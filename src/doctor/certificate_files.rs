@@ -5,7 +5,7 @@ use std::path::{self, Path, PathBuf};
 use forebay_edge::tls::{CertificateValidity, Error, KeyPair};
 
 /// The certificate files of a process.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct CertificateFiles {
     /// The certificates that it shows to others.
     pub own: Vec<PathBuf>,
@@ -18,12 +18,12 @@ pub struct CertificateFiles {
 }
 
 impl CertificateFiles {
-    /// Returns a renewed certificate that the process refuses, and the reason. The old one then stays in use, so the
-    /// dates in the file would hide its expiry.
-    pub(super) fn refused(&self) -> Option<(PathBuf, String)> {
+    /// Returns the renewed certificates that the process refuses, with the reason. The old one then stays in use, so
+    /// the dates in the file would hide its expiry.
+    pub(super) fn refused(&self) -> impl Iterator<Item = (PathBuf, String)> {
         // A pipe cannot be read again.
-        let mut pairs = self.reloaded.iter().filter(|pair| pair.certificate.is_file() && pair.key.is_file());
-        pairs.find_map(|pair| {
+        let pairs = self.reloaded.iter().filter(|pair| pair.certificate.is_file() && pair.key.is_file());
+        pairs.filter_map(|pair| {
             let reason = match pair.common_name() {
                 Ok(Some(name)) if self.anonymous.as_ref() == Some(pair) => {
                     format!("{} has the common name {name:?}", pair.certificate.display())

@@ -84,7 +84,12 @@ impl Access {
     /// curl fetches the `page` of the operator's API.
     pub(super) fn observe(&self, command: &str, page: &str, url: &str) -> String {
         if url.starts_with("https://") {
-            return self.curl("-s", url, &format!("forebay/v1/{page}"));
+            // The token comes through a pipe, because other users can read the arguments of a process.
+            let (token, flags) = match self.has_admin_token {
+                true => (r#"printf 'Authorization: Bearer %s' "$FOREBAY_ADMIN_TOKEN" | "#, "-s -H @-"),
+                false => ("", "-s"),
+            };
+            return format!("{token}{}", self.curl(flags, url, &format!("forebay/v1/{page}")));
         }
         let host = url.split_once("://").map_or(url, |(_, host)| host);
         format!("forebay {command} --endpoint {}", shell(host.trim_end_matches('/')))
@@ -129,6 +134,10 @@ mod tests {
         assert_eq!(
             access.observe("top", "top", "https://a:1"),
             "curl -s --cacert 'my ca.crt' https://a:1/forebay/v1/top"
+        );
+        assert_eq!(
+            Access { has_admin_token: true, ..Access::default() }.observe("top", "top", "https://a:1"),
+            r#"printf 'Authorization: Bearer %s' "$FOREBAY_ADMIN_TOKEN" | curl -s -H @- https://a:1/forebay/v1/top"#
         );
     }
 }

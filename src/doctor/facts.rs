@@ -48,6 +48,8 @@ pub(super) struct Access {
     pub(super) cert: String,
     pub(super) key: String,
     pub(super) is_insecure: bool,
+    /// True if `FOREBAY_ADMIN_TOKEN` is set.
+    pub(super) has_admin_token: bool,
     /// The name without the password, for which etcdctl asks.
     pub(super) user: String,
     /// The names of etcdctl's variables that are set.

@@ -96,7 +96,7 @@ impl LiveDoctor {
         let tls = self.0.upstream_tls.as_ref();
         let find = |url: &str| Target::parse(url, tls.is_some(), tls, MEMBER_TIMEOUT).ok();
         let endpoints = facts::ask_this_process(&self.0.target, find).await;
-        let (certificates, refused_certificate) = (self.0.certificates.read(), self.0.certificates.refused());
+        let (certificates, refused_certificate) = (self.0.certificates.read(), self.0.certificates.refused().next());
         let facts = Facts { endpoints, certificates, refused_certificate, machine: this_machine(), ..Facts::default() };
         let mut findings = checks::examine(&facts);
         findings.retain(|finding| finding.verdict >= CheckStatus::Warn);

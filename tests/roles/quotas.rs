@@ -6,14 +6,13 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::role::{Role, forebay, program, single_member_flags};
+use crate::role::{Role, forebay, program, replace_policy, single_member_flags};
 
 const WAIT_MAX: Duration = Duration::from_secs(60);
 
 fn write_policy(dir: &Path, quota: &str) {
     let head = "apiVersion: forebay.dev/v1beta1\nkind: TrafficPolicy\nspec:\n  mode: Enforce\n  quotas:\n";
-    std::fs::write(dir.join("new.yaml"), format!("{head}    - {{name: small, prefix: /a/, {quota}}}\n")).unwrap();
-    std::fs::rename(dir.join("new.yaml"), dir.join("policy.yaml")).unwrap();
+    replace_policy(dir, &format!("{head}    - {{name: small, prefix: /a/, {quota}}}\n"));
 }
 
 fn ctl(dir: &Path, at: &Role, words: &str) -> Result<String, String> {
@@ -105,6 +104,22 @@ fn the_quota_of_a_gateway_in_a_namespace_applies_to_the_keys_of_its_own_clients(
         ctl(dir, at, &format!("put {key} v")).expect(key);
     }
     assert!(ctl(dir, &outer, "put /a/2 v").unwrap_err().contains("quota small exceeded"));
+}
+
+#[tokio::test]
+async fn a_new_gateway_shows_the_usage_of_its_own_quotas_before_any_write() {
+    let scratch = tempfile::tempdir().unwrap();
+    let dir = scratch.path();
+    // A member does not take over a quota in Shadow mode.
+    write_policy(dir, "mode: Shadow, hard: {objects: 2}");
+    let member = Role::member(dir, &dir.join("data"), "http", &[]);
+    ctl(dir, &member, "put /a/team/1 v").unwrap();
+    let args = [format!("--endpoints=127.0.0.1:{}", member.port), "--policy=policy.yaml".to_owned()];
+    let gateway = Role::start_plain(dir, "gateway", &args);
+    let usage = |prefix| format!(r#"forebay_quota_used{{prefix="{prefix}",quota="small",resource="objects"}} 1"#);
+    gateway.wait_for_page("/metrics", &usage("/a/")).await;
+    write_policy(dir, "mode: Shadow, per: segment(3), hard: {objects: 2}");
+    gateway.wait_for_page("/metrics", &usage("/a/team/")).await;
 }
 
 #[test]

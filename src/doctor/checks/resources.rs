@@ -141,6 +141,10 @@ pub(super) fn space(facts: &Facts) -> Finding {
         endpoint.url,
         bytes(status.db_size_in_use as f64)
     );
+    let evidence = match quota(endpoint, status).is_some_and(|quota| status.db_size_in_use >= quota / 5 * 4) {
+        true => evidence + "; if a compaction does not lower that, delete keys or raise --quota-backend-bytes",
+        false => evidence,
+    };
     let is_fragmented = status.db_size > 100 << 20 && status.db_size_in_use * 2 < status.db_size;
     // A compaction makes watchers that are behind list again, so it is left out if free pages are enough.
     let shrink = if is_fragmented { defrag } else { shrink };

@@ -413,6 +413,12 @@ fn space_that_runs_out_is_found() {
         finding.next.expect("a command").contains("compact")
     };
     assert_eq!((compacts(100 << 20), compacts(1800 << 20)), (false, true));
+    let advises_deletes = |in_use: u64| {
+        let finding =
+            found("space", |facts| (status(facts).db_size, status(facts).db_size_in_use) = (1900 << 20, in_use));
+        finding.evidence.contains("delete keys or raise --quota-backend-bytes")
+    };
+    assert_eq!((advises_deletes(1200 << 20), advises_deletes(1800 << 20)), (false, true));
 }
 
 #[test]

@@ -1,6 +1,12 @@
 //! Counts the usage of quotas while no client writes: in the background, and when the operator asks.
 
-use std::{cmp::Reverse, collections::HashSet, ops::ControlFlow, sync::Arc, time::Duration};
+use std::{
+    cmp::Reverse,
+    collections::{HashSet, VecDeque},
+    ops::ControlFlow,
+    sync::{Arc, Weak},
+    time::Duration,
+};
 
 use bytes::Bytes;
 use forebay_keyspace::Snapshot;
@@ -18,7 +24,7 @@ use tonic::Status;
 use super::{BudgetUsage, byte_quotas::own_byte_quotas, guard};
 use crate::{
     admission::{Admission, AdmissionState},
-    own_calls::gateway_client::GatewayClient,
+    own_calls::{gateway_client::GatewayClient, identity::denial},
 };
 
 /// The time between two updates from the mirror while no client writes. It keeps the ledgers from falling far behind.
@@ -38,12 +44,23 @@ impl Admission {
     /// Keeps the usage current for as long as the future is polled. Without that, it would change only with a put, and
     /// an alert would not end after deletes.
     pub(super) async fn keep_counting(self) {
+        let (mut last_policy, mut uncounted) = (Weak::new(), VecDeque::new());
         loop {
             time::sleep(REFRESH_INTERVAL).await;
             self.0.count_bytes();
             let is_own = |quota: &Quota| quota.hard.objects.is_some() && !self.0.upstream_quotas.holds(quota);
-            let counts_objects = self.0.active_policy.load().policy.quotas.iter().any(is_own);
+            let active_policy = self.0.active_policy.load_full();
+            let counts_objects = active_policy.policy.quotas.iter().any(is_own);
             let Some(gateway_client) = self.0.gateway_client.get().filter(|_| counts_objects) else { continue };
+            if !last_policy.ptr_eq(&Arc::downgrade(&active_policy)) {
+                last_policy = Arc::downgrade(&active_policy);
+                uncounted = active_policy.policy.quotas.iter().filter(|quota| is_own(quota)).cloned().collect();
+            }
+            for quota in uncounted.drain(..RECOUNTS_MAX.min(uncounted.len())).filter(is_own).collect::<Vec<_>>() {
+                if !self.0.count_first(gateway_client, &quota).await {
+                    uncounted.push_back(quota);
+                }
+            }
             for budget in self.0.budgets.stale(GAUGE_AGE_MAX, RECOUNTS_MAX) {
                 let request = guard::count_of(&budget.range());
                 // If the gateway may not count, the last count stays, and is tried again later.
@@ -112,21 +129,46 @@ impl AdmissionState {
         self.budgets.empty_all_but(quota, &folders.into_iter().map(|(folder, _)| folder).collect());
     }
 
+    /// Counts a quota of a new policy, so that its alerts need no write after a restart. Folders are counted only in the
+    /// mirror, because that is much work for the upstream. Returns false if it should be tried again.
+    async fn count_first(self: &Arc<Self>, gateway_client: &GatewayClient, quota: &Quota) -> bool {
+        let Some(limit) = quota.hard.objects else { return true };
+        if quota.per.is_some() {
+            return self.count_in_mirror(quota, limit, 0).await;
+        }
+        let budget = self.budgets.of(quota, &quota.prefix, limit);
+        if budget.known().is_some() {
+            return true;
+        }
+        match gateway_client.unary::<RangeResponse>(RANGE, &guard::count_of(&budget.range()), COUNT_MAX).await {
+            Ok(answer) if budget.known().is_none() => budget.estimate(answer.count.cast_unsigned()),
+            Ok(_) => {}
+            Err(status) => return denial(status.message()).is_some(),
+        }
+        true
+    }
+
+    /// Counts the folders of a quota in the mirror. Returns false, and records nothing, if the mirror lacks them or has
+    /// fewer than `folders_min`.
+    async fn count_in_mirror(self: &Arc<Self>, quota: &Quota, limit: u64, folders_min: usize) -> bool {
+        let (shared, quota) = (self.clone(), quota.clone());
+        let count = move || {
+            let folders = shared.mirrored_folders(&quota).filter(|folders| folders.len() >= folders_min);
+            folders.map(|folders| shared.record_fullest(&quota, limit, folders)).is_some()
+        };
+        // There may be as many folders as keys, which takes too long for a thread that serves clients.
+        tokio::task::spawn_blocking(count).await.unwrap_or(false)
+    }
+
     /// Counts the objects in each budget of a quota.
     ///
     /// The count in a range response covers all keys from the start of the range. So the difference between the counts
     /// of two ranges is the number of keys between their starts. Each range returns only its first key.
     async fn count_objects(self: &Arc<Self>, gateway_client: &GatewayClient, quota: &Quota) -> Result<(), Status> {
         let Some(limit) = quota.hard.objects else { return Ok(()) };
-        let (shared, owned) = (self.clone(), quota.clone());
-        let count_in_mirror = move || {
-            let quotas = shared.active_policy.load().policy.quotas.len();
-            let folders =
-                shared.mirrored_folders(&owned).filter(|folders| folders.len().max(quotas) > UPSTREAM_BUDGETS_MAX);
-            folders.map(|folders| shared.record_fullest(&owned, limit, folders)).is_some()
-        };
-        // There may be as many folders as keys, which takes too long for a thread that serves clients.
-        if quota.per.is_some() && tokio::task::spawn_blocking(count_in_mirror).await.unwrap_or(false) {
+        let has_few_quotas = self.active_policy.load().policy.quotas.len() <= UPSTREAM_BUDGETS_MAX;
+        let folders_min = if has_few_quotas { UPSTREAM_BUDGETS_MAX + 1 } else { 0 };
+        if quota.per.is_some() && self.count_in_mirror(quota, limit, folders_min).await {
             return Ok(());
         }
         let (mut key, range_end) = guard::key_and_range_end(&prefix::range(&quota.prefix));
