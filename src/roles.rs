@@ -384,9 +384,8 @@ async fn run_member(member: &Member, on_ready: impl Future<Output = ()>) -> anyh
             return match end {
                 Ok(forebay_server::MemberEnd::Restart) => Ok(RoleExit::Restart),
                 Ok(removed @ forebay_server::MemberEnd::Removed) => Err(anyhow::anyhow!(
-                    "{removed}; if another member was started with --force-new-cluster by mistake, stop that one, and \
-                     keep this data. Otherwise add a new member, and start that with a new --data-dir and \
-                     --initial-cluster-state existing"
+                    "{removed}; unless another member has --force-new-cluster by mistake, add a new member, and start \
+                     that with a new --data-dir and --initial-cluster-state existing"
                 )),
                 _ => Err(error.into()),
             };

@@ -1,6 +1,9 @@
 //! Reads how long the certificates that flags name are valid, and whether the process can use them.
 
-use std::path::{self, Path, PathBuf};
+use std::{
+    io::ErrorKind::{NotFound, PermissionDenied},
+    path::{self, Path, PathBuf},
+};
 
 use forebay_edge::tls::{CertificateValidity, Error, KeyPair};
 
@@ -22,13 +25,16 @@ impl CertificateFiles {
     /// the dates in the file would hide its expiry.
     pub(super) fn refused(&self) -> impl Iterator<Item = (PathBuf, String)> {
         // A pipe cannot be read again.
-        let pairs = self.reloaded.iter().filter(|pair| pair.certificate.is_file() && pair.key.is_file());
+        let is_pipe = |path: &Path| path.exists() && !path.is_file();
+        let pairs = self.reloaded.iter().filter(move |pair| pair.certificate.is_file() && !is_pipe(&pair.key));
         pairs.filter_map(|pair| {
             let reason = match pair.common_name() {
                 Ok(Some(name)) if self.anonymous.as_ref() == Some(pair) => {
                     format!("{} has the common name {name:?}", pair.certificate.display())
                 }
-                Ok(_) | Err(Error::Read { .. }) => return None,
+                Ok(_) => return None,
+                // Other failures, such as too many open files, pass by themselves.
+                Err(Error::Read { error, .. }) if !matches!(error.kind(), NotFound | PermissionDenied) => return None,
                 Err(error) => error.to_string(),
             };
             Some((path::absolute(&pair.certificate).ok()?, reason))

@@ -87,6 +87,8 @@ mod tests {
         assert_eq!(shown(), old);
         fs::copy(&renewed.certificate, &used.certificate).unwrap();
         assert_eq!(shown(), old, "the key does not match yet");
+        fs::remove_file(&used.key).unwrap();
+        assert_eq!(shown(), old, "the key is missing");
         fs::copy(&renewed.key, &used.key).unwrap();
         assert_eq!(shown(), new);
     }

@@ -193,7 +193,13 @@ impl Link {
 
     /// Stops this member, because the other one knows it as removed.
     pub(super) fn report_removal(&self) {
-        tracing::warn!(remote_peer_id = id_text(self.id), "a peer reports that this member was removed");
+        if !self.network.is_removed.swap(true, Ordering::Relaxed) {
+            tracing::warn!(
+                remote_peer_id = id_text(self.id),
+                "a peer reports that this member was removed; if that peer has --force-new-cluster by mistake, stop it, \
+                 and start this member again with its data"
+            );
+        }
         self.network.raft.removed();
     }
 

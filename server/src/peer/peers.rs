@@ -44,6 +44,8 @@ pub(super) struct Network {
     releases: Mutex<HashMap<u64, Version>>,
     /// Set if one of them is older than this member.
     has_older: AtomicBool,
+    /// Set once a peer has reported that this member was removed.
+    pub(super) is_removed: AtomicBool,
 }
 
 /// The reason why a message is not passed to raft.
@@ -140,6 +142,7 @@ impl Peers {
             runtime: Handle::current(),
             releases: Mutex::default(),
             has_older: AtomicBool::new(false),
+            is_removed: AtomicBool::new(false),
         };
         Peers(Arc::new(PeersInner {
             network: Arc::new(network),

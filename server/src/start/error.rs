@@ -118,7 +118,8 @@ pub enum StartError {
     /// The member would become an empty cluster with the ID of one whose other members have the data.
     #[error(
         "--force-new-cluster would remove the other members, but {0} has no data to continue with; check --data-dir, \
-         and that its volume is mounted. To start without data, leave the flag out"
+         and that its volume is mounted. For a new cluster without data, leave the flag out, and give a new \
+         --data-dir and the new members in --initial-cluster"
     )]
     NothingToForce(PathBuf),
     /// The files belong to a member that was removed from its cluster.

@@ -2,7 +2,7 @@
 
 use std::{
     cmp::Reverse,
-    collections::{HashSet, VecDeque},
+    collections::HashSet,
     ops::ControlFlow,
     sync::{Arc, Weak},
     time::Duration,
@@ -18,13 +18,13 @@ use forebay_proto::{
     methods::RANGE,
 };
 use futures::future::{join, join_all};
-use tokio::time;
+use tokio::time::{self, Instant};
 use tonic::Status;
 
 use super::{BudgetUsage, byte_quotas::own_byte_quotas, guard};
 use crate::{
     admission::{Admission, AdmissionState},
-    own_calls::{gateway_client::GatewayClient, identity::denial},
+    own_calls::gateway_client::GatewayClient,
 };
 
 /// The time between two updates from the mirror while no client writes. It keeps the ledgers from falling far behind.
@@ -39,12 +39,32 @@ const BUDGETS_MAX: usize = 1_000;
 /// With more budgets, or more quotas, folders are counted in the mirror. For each one, the upstream would count all
 /// keys after it.
 const UPSTREAM_BUDGETS_MAX: usize = 20;
+/// The longest pause between two attempts at a first count.
+const PAUSE_MAX: Duration = Duration::from_secs(600);
+
+/// A quota that has not been counted since its policy was loaded.
+struct FirstCount {
+    quota: Quota,
+    due: Instant,
+    /// The pause after the next failure. It doubles, because the upstream may be too busy to count.
+    pause: Duration,
+}
+
+impl FirstCount {
+    fn new(quota: Quota) -> FirstCount {
+        FirstCount { quota, due: Instant::now(), pause: REFRESH_INTERVAL }
+    }
+
+    fn postponed(self) -> FirstCount {
+        FirstCount { due: Instant::now() + self.pause, pause: PAUSE_MAX.min(self.pause * 2), ..self }
+    }
+}
 
 impl Admission {
     /// Keeps the usage current for as long as the future is polled. Without that, it would change only with a put, and
     /// an alert would not end after deletes.
     pub(super) async fn keep_counting(self) {
-        let (mut last_policy, mut uncounted) = (Weak::new(), VecDeque::new());
+        let (mut last_policy, mut uncounted) = (Weak::new(), Vec::new());
         loop {
             time::sleep(REFRESH_INTERVAL).await;
             self.0.count_bytes();
@@ -54,11 +74,12 @@ impl Admission {
             let Some(gateway_client) = self.0.gateway_client.get().filter(|_| counts_objects) else { continue };
             if !last_policy.ptr_eq(&Arc::downgrade(&active_policy)) {
                 last_policy = Arc::downgrade(&active_policy);
-                uncounted = active_policy.policy.quotas.iter().filter(|quota| is_own(quota)).cloned().collect();
+                uncounted = active_policy.policy.quotas.iter().cloned().map(FirstCount::new).collect();
             }
-            for quota in uncounted.drain(..RECOUNTS_MAX.min(uncounted.len())).filter(is_own).collect::<Vec<_>>() {
-                if !self.0.count_first(gateway_client, &quota).await {
-                    uncounted.push_back(quota);
+            let is_due = |count: &mut FirstCount| count.due <= Instant::now() && is_own(&count.quota);
+            for count in uncounted.extract_if(.., is_due).take(RECOUNTS_MAX).collect::<Vec<_>>() {
+                if !self.0.count_first(gateway_client, &count.quota).await {
+                    uncounted.push(count.postponed());
                 }
             }
             for budget in self.0.budgets.stale(GAUGE_AGE_MAX, RECOUNTS_MAX) {
@@ -140,12 +161,12 @@ impl AdmissionState {
         if budget.known().is_some() {
             return true;
         }
-        match gateway_client.unary::<RangeResponse>(RANGE, &guard::count_of(&budget.range()), COUNT_MAX).await {
-            Ok(answer) if budget.known().is_none() => budget.estimate(answer.count.cast_unsigned()),
-            Ok(_) => {}
-            Err(status) => return denial(status.message()).is_some(),
+        let counted = gateway_client.unary::<RangeResponse>(RANGE, &guard::count_of(&budget.range()), COUNT_MAX).await;
+        // A write may have asked for a newer count meanwhile.
+        if let (Ok(answer), None) = (counted, budget.known()) {
+            budget.estimate(answer.count.cast_unsigned());
         }
-        true
+        budget.known().is_some()
     }
 
     /// Counts the folders of a quota in the mirror. Returns false, and records nothing, if the mirror lacks them or has
