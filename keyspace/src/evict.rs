@@ -8,7 +8,7 @@
 //! the rank from which values must leave. So reads and writes maintain no list. A value that a client reads comes back
 //! into memory, see [`crate::Reader::keep`].
 
-use std::{ops::Range, sync::Arc};
+use std::sync::Arc;
 
 use crate::{
     batch::{Batch, Change},
@@ -27,9 +27,6 @@ const REVISIONS_PER_STEP: usize = 1024;
 const REPLACED: usize = 2 * (AGE_MAX as usize + 1);
 /// Number of ranks in a class: 16 for each doubling of the distance from the current revision.
 const RANKS_PER_CLASS: usize = 16 * 32;
-
-/// Number of stripes for [`Evictor::evacuate`]. Each megabyte of addresses belongs to the next stripe, in turns.
-pub const STRIPES: usize = 128;
 
 /// The values that always stay in memory.
 #[derive(Clone, Copy, Debug)]
@@ -169,18 +166,6 @@ impl Evictor {
             copy
         });
         self.replace_since(0, &|version| self.reader.copy_in_tree(version).unwrap_or_else(|| version.clone()));
-    }
-
-    /// Copies the versions that lie in these [`STRIPES`] of the memory, which frees whole pages at once.
-    /// [`Evictor::repack`] goes by keys, so it needs room for most copies before a page with unrelated keys is free.
-    pub fn evacuate(&self, stripes: &Range<usize>) {
-        // The old allocations are kept until the end. Otherwise the next copies would take their places.
-        let mut old = Vec::new();
-        let mut copy = |version: &Version, _: Option<&Version>| {
-            let is_inside = stripes.contains(&((version.address() >> 20) % STRIPES));
-            is_inside.then(|| version.relocated())?.inspect(|_| old.push(version.clone()))
-        };
-        self.reader.for_each_leaf(&mut |leaf| leaf.rewrite(KeySelection::All, &mut copy));
     }
 
     /// Replaces each version in the tree for which `copy` returns one, while there is room.

@@ -8,6 +8,7 @@ mod batch;
 pub mod check;
 pub mod cold;
 pub mod compact;
+pub mod evacuate;
 pub mod eval;
 pub mod evict;
 pub mod hash;

@@ -27,6 +27,7 @@
 
 mod audit;
 pub(super) mod error;
+mod evacuation;
 mod file;
 mod list;
 mod resume;

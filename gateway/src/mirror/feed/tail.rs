@@ -27,6 +27,7 @@ use tonic::{Code, Status};
 use super::{
     audit::{self, AuditCursor, AuditResult, audit},
     error::{FeedError, is_limited},
+    evacuation::Evacuation,
     file::MirrorFile,
     resume::has_same_history,
     watch_protocol::{MirrorChange, ProtocolViolation, WatchError, WatchProtocol, mod_revision, sends_every_delete},
@@ -132,6 +133,7 @@ pub(super) async fn follow(
         serving,
         due: Some((present, Instant::now() + PAST_MAX + list_time)),
         ranges,
+        evacuation: Evacuation::default(),
         behind: None,
         behind_max: behind_max + list_time,
         // Both limits grow together, or the writes during one list could cause the next one.
@@ -183,6 +185,7 @@ struct WatchTail<'a> {
     /// The revision at which the mirror begins to serve, and the deadline for it. `None` once the mirror serves.
     due: Option<(i64, Instant)>,
     ranges: Ranges,
+    evacuation: Evacuation,
     /// A revision that the upstream has and the mirror lacks, and since when this is known.
     behind: Option<(i64, Instant)>,
     behind_max: Duration,
@@ -326,7 +329,9 @@ impl WatchTail<'_> {
             {
                 return FeedError::File(error).into();
             }
-            self.state.metrics.filled(self.file.map_or(self.mirror.bytes(), MirrorFile::memory));
+            let bytes = self.file.map_or(self.mirror.bytes(), MirrorFile::memory);
+            self.state.metrics.filled(bytes);
+            self.evacuation.observe(self.mirror, bytes);
         }
     }
 

@@ -9,8 +9,9 @@ use std::{
 
 use forebay_edge::process_memory::resident;
 use forebay_keyspace::{
-    Keyspace,
-    evict::{Evictor, STRIPES},
+    Keyspace, Reader,
+    evacuate::{STRIPES, STRIPES_AT_ONCE_MAX},
+    evict::Evictor,
 };
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
@@ -41,8 +42,8 @@ const SHORTAGE_MAX: Duration = Duration::from_secs(10);
 const RELEASE_FOR: Duration = Duration::from_secs(10);
 /// The part of the limit that keys must have given up before it is worth moving all others.
 const EVACUATE_PERCENT: u64 = 3;
-/// The most stripes in one pass of an evacuation. With more, many copies would land in the stripes that are emptied.
-const STRIPES_PER_PASS_MAX: u64 = 16;
+/// The part of the limit that a pass of an evacuation may copy even without room. Each pass walks all keys.
+const PASS_PERCENT_MIN: u64 = 2;
 
 /// The state of the thread.
 pub(super) struct Reclaimer {
@@ -50,6 +51,7 @@ pub(super) struct Reclaimer {
     keyspace: Weak<Mutex<Keyspace>>,
     lessor: Weak<Mutex<Lessor>>,
     backend: Weak<Backend>,
+    reader: Reader,
     evictor: Evictor,
     allocator: AllocatorControl,
     runtime: Handle,
@@ -86,7 +88,8 @@ impl Reclaimer {
             runtime: Handle::current(),
             loaded: reader.revision(),
             compacted: (compacted, Instant::now()),
-            evictor: Evictor::new(reader, KEPT_VALUES),
+            evictor: Evictor::new(reader.clone(), KEPT_VALUES),
+            reader,
             used_then: 0,
             keys_peak: 0,
             unmoved: 0..0,
@@ -127,7 +130,7 @@ impl Reclaimer {
         }
         // A member that stops has no lessor, and must not report that memory has become free.
         let Some(leases) = self.lessor.upgrade().map(|lessor| lessor.lock().memory()) else { return };
-        self.keys_peak = self.keys_peak.max(self.evictor.memory().keys);
+        self.plan_evacuation(is_short && self.used_then >= self.limit.part(THROTTLE_PERCENT));
         let keys = self.evictor.memory().keys + leases.table + leases.tombstones;
         // In a smaller process, the last measurement may be old.
         let values = if used >= self.limit.part(KEYS_HIGH_PERCENT) { self.evictor.memory().values } else { 0 };
@@ -161,11 +164,6 @@ impl Reclaimer {
             if resident().is_some_and(|used| used > live + live / 4) {
                 self.repack(live, stored);
             }
-            let has_shrunk = self.keys_peak >= self.evictor.memory().keys + self.limit.part(EVACUATE_PERCENT);
-            if has_shrunk && resident().is_some_and(|used| used >= self.limit.part(EVICT_PERCENT)) {
-                self.keys_peak = 0;
-                self.unmoved.end = self.unmoved.start + STRIPES;
-            }
             self.compacted = (Some(revision), Instant::now());
         }
         if self.compacted.1.elapsed() < RELEASE_FOR {
@@ -185,16 +183,27 @@ impl Reclaimer {
         }
     }
 
+    /// Begins an evacuation if memory is short even after an eviction, although compactions have removed many keys.
+    fn plan_evacuation(&mut self, is_short: bool) {
+        let keys = self.evictor.memory().keys;
+        self.keys_peak = self.keys_peak.max(keys);
+        if is_short && self.keys_peak - keys >= self.limit.part(EVACUATE_PERCENT) {
+            self.keys_peak = keys;
+            self.unmoved.end = self.unmoved.start + STRIPES;
+        }
+    }
+
     /// Frees pages when there is no room for [`Reclaimer::repack`]. Each pass copies only as much as fits. Returns after
     /// about this time, so that evictions go on.
     fn evacuate(&mut self, time: Duration) {
         let (began, stripe_bytes) = (Instant::now(), self.evictor.memory().total() / STRIPES as u64);
         while !self.unmoved.is_empty() && began.elapsed() < time {
-            let room = resident().map_or(0, |used| self.limit.part(EVICT_PERCENT).saturating_sub(used));
-            let fitting = (room / stripe_bytes.max(1)).clamp(1, STRIPES_PER_PASS_MAX) as usize;
+            let room = resident().map_or(0, |used| self.limit.part(THROTTLE_PERCENT).saturating_sub(used));
+            let fitting = room.max(self.limit.part(PASS_PERCENT_MIN)) / stripe_bytes.max(1);
+            let fitting = (fitting as usize).clamp(1, STRIPES_AT_ONCE_MAX);
             let (first, count) = (self.unmoved.start % STRIPES, fitting.min(self.unmoved.len()));
             let stripes = first..STRIPES.min(first + count);
-            self.evictor.evacuate(&stripes);
+            self.reader.evacuate(&stripes);
             self.unmoved.start += stripes.len();
             (self.allocator.release)();
         }
