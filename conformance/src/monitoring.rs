@@ -91,8 +91,10 @@ impl MonitoringStack {
         let mut command = Command::new(peers::forebay()?);
         command.args(["gateway", "--endpoints", &endpoints.join(","), "--log-level", "error", "--policy"]).arg(&policy);
         command.args(["--listen-client-urls", &format!("http://{gateway_at}")]);
-        // The members have no TLS, but any certificate gives the metrics of certificates a value.
-        command.arg("--cacert").arg(concat!(env!("CARGO_MANIFEST_DIR"), "/../fuzz/targets/testdata/certificate.pem"));
+        // No port has TLS, but any certificate gives the metrics of certificates a value.
+        command
+            .arg("--trusted-ca-file")
+            .arg(concat!(env!("CARGO_MANIFEST_DIR"), "/../fuzz/targets/testdata/certificate.pem"));
         let gateway = Process::start(command, gateway_at, dir.path().join("gateway.log")).await?;
 
         let config = dir.path().join("prometheus.yml");

@@ -8,14 +8,14 @@ use std::ops::Range;
 
 use crate::{reader::Reader, record::Version, tree::KeySelection};
 
-/// The number of stripes. Each megabyte of addresses belongs to the next one, in turns.
+/// The number of stripes. Each megabyte of addresses belongs to the next stripe, in turns.
 pub const STRIPES: usize = 128;
 /// The most stripes that should be evacuated at once. With more, many copies would land in them again.
 pub const STRIPES_AT_ONCE_MAX: usize = 16;
 
 impl Reader {
     /// Copies the versions in these stripes, except those that the history or a response holds. It walks all keys, and
-    /// may run beside readers and the writer.
+    /// may run beside readers and the writer. Beside an eviction, a value may stay in memory until the next one.
     pub fn evacuate(&self, stripes: &Range<usize>) {
         // The old allocations are kept until the end. Otherwise the next copies would take their places.
         let mut old = Vec::new();

@@ -56,7 +56,9 @@ impl FirstCount {
     }
 
     fn postponed(self) -> FirstCount {
-        FirstCount { due: Instant::now() + self.pause, pause: PAUSE_MAX.min(self.pause * 2), ..self }
+        // Folders only wait for the mirror, which costs the upstream nothing.
+        let pause_max = if self.quota.per.is_some() { GAUGE_AGE_MAX } else { PAUSE_MAX };
+        FirstCount { due: Instant::now() + self.pause, pause: pause_max.min(self.pause * 2), ..self }
     }
 }
 

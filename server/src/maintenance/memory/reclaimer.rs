@@ -42,8 +42,8 @@ const SHORTAGE_MAX: Duration = Duration::from_secs(10);
 const RELEASE_FOR: Duration = Duration::from_secs(10);
 /// The part of the limit that keys must have given up before it is worth moving all others.
 const EVACUATE_PERCENT: u64 = 3;
-/// The part of the limit that a pass of an evacuation may copy even without room. Each pass walks all keys.
-const PASS_PERCENT_MIN: u64 = 2;
+/// The part of the limit that a pass of an evacuation may copy while memory is short. Each pass walks all keys.
+const PASS_PERCENT: u64 = 2;
 
 /// The state of the thread.
 pub(super) struct Reclaimer {
@@ -184,22 +184,23 @@ impl Reclaimer {
     }
 
     /// Begins an evacuation if memory is short even after an eviction, although compactions have removed many keys.
-    fn plan_evacuation(&mut self, is_short: bool) {
+    fn plan_evacuation(&mut self, stays_short: bool) {
         let keys = self.evictor.memory().keys;
         self.keys_peak = self.keys_peak.max(keys);
-        if is_short && self.keys_peak - keys >= self.limit.part(EVACUATE_PERCENT) {
+        if stays_short && self.keys_peak - keys >= self.limit.part(EVACUATE_PERCENT) {
             self.keys_peak = keys;
             self.unmoved.end = self.unmoved.start + STRIPES;
         }
     }
 
-    /// Frees pages when there is no room for [`Reclaimer::repack`]. Each pass copies only as much as fits. Returns after
+    /// Frees pages when there is no room for [`Reclaimer::repack`]. Each pass copies at least one stripe. Returns after
     /// about this time, so that evictions go on.
     fn evacuate(&mut self, time: Duration) {
         let (began, stripe_bytes) = (Instant::now(), self.evictor.memory().total() / STRIPES as u64);
         while !self.unmoved.is_empty() && began.elapsed() < time {
-            let room = resident().map_or(0, |used| self.limit.part(THROTTLE_PERCENT).saturating_sub(used));
-            let fitting = room.max(self.limit.part(PASS_PERCENT_MIN)) / stripe_bytes.max(1);
+            let below = |percent| resident().map_or(0, |used| self.limit.part(percent).saturating_sub(used));
+            let room = below(THROTTLE_PERCENT).max(below(100).min(self.limit.part(PASS_PERCENT)));
+            let fitting = room / stripe_bytes.max(1);
             let fitting = (fitting as usize).clamp(1, STRIPES_AT_ONCE_MAX);
             let (first, count) = (self.unmoved.start % STRIPES, fitting.min(self.unmoved.len()));
             let stripes = first..STRIPES.min(first + count);
