@@ -329,9 +329,8 @@ impl WatchTail<'_> {
             {
                 return FeedError::File(error).into();
             }
-            let bytes = self.file.map_or(self.mirror.bytes(), MirrorFile::memory);
-            self.state.metrics.filled(bytes);
-            self.evacuation.observe(self.mirror, bytes);
+            self.state.metrics.filled(self.file.map_or(self.mirror.bytes(), MirrorFile::memory));
+            self.evacuation.observe(self.mirror);
         }
     }
 
