@@ -45,7 +45,7 @@ pub fn compared(query: &str) -> Vec<&str> {
             '(' | '{' | '[' => depth += 1,
             ')' | '}' | ']' => depth -= 1,
             ' ' if depth == 0 => {
-                let operators = [" > ", " < ", " == ", " >= ", " <= ", " and "];
+                let operators = [" > ", " < ", " == ", " >= ", " <= ", " and ", " or ", " unless "];
                 if let Some(operator) = operators.iter().find(|operator| query[at..].starts_with(*operator)) {
                     parts.push(&query[start..at]);
                     start = at + operator.len();
@@ -55,6 +55,12 @@ pub fn compared(query: &str) -> Vec<&str> {
         }
     }
     parts.push(&query[start.min(query.len())..]);
+    for part in &mut parts {
+        // The labels by which an operator matches are no operand.
+        if let Some((_, operand)) = part.strip_prefix("on (").and_then(|rest| rest.split_once(") ")) {
+            *part = operand;
+        }
+    }
     parts.retain(|part| part.trim().parse::<f64>().is_err() && !part.trim().is_empty());
     parts
 }
@@ -76,6 +82,7 @@ mod tests {
             compared("sum(up == bool 1) < ((count(up) + 1) / 2)"),
             ["sum(up == bool 1)", "((count(up) + 1) / 2)"]
         );
+        assert_eq!(compared("a > 0 or b >= 1 unless on (c, d) e == 0"), ["a", "b", "e"]);
         assert_eq!(compared("rate(x[5m])"), ["rate(x[5m])"]);
     }
 }

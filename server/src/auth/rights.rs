@@ -115,8 +115,8 @@ impl<'s> Rights<'s> {
         self.put_in_txn(request, lessor, &mut BTreeSet::new())
     }
 
-    /// Checks a put. Its lease is skipped if it is in `checked`, because the check of a lease can take milliseconds, and
-    /// all puts of a txn may have the same one.
+    /// Checks a put. Its lease is skipped if it is in `checked`, because the check of a lease can take milliseconds,
+    /// and all puts of a txn may have the same one.
     fn put_in_txn(
         &self,
         request: &PutRequest,

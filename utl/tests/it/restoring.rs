@@ -249,9 +249,12 @@ fn a_restore_marks_its_directory_before_it_reads_the_snapshot() {
     let marker = UnfinishedMarker(&restore.data_dir).path();
     let was_marked = thread::scope(|scope| {
         let restoring = scope.spawn(|| restore.run());
-        let writer = fs::File::options().write(true).open(&pipe).unwrap();
-        let was_marked = marker.exists();
-        drop(writer);
+        // Look before the pipe is opened, because the restore then fails at once, and removes the marker.
+        let was_marked = (0..6_000).any(|_| {
+            thread::sleep(Duration::from_millis(10));
+            marker.exists()
+        });
+        drop(fs::File::options().write(true).open(&pipe).unwrap());
         restoring.join().unwrap().unwrap_err();
         was_marked
     });

@@ -152,8 +152,8 @@ impl AdmissionState {
         self.budgets.empty_all_but(quota, &folders.into_iter().map(|(folder, _)| folder).collect());
     }
 
-    /// Counts a quota of a new policy, so that its alerts need no write after a restart. Folders are counted only in the
-    /// mirror, because that is much work for the upstream. Returns false if it should be tried again.
+    /// Counts a quota of a new policy, so that its alerts need no write after a restart. Folders are counted only in
+    /// the mirror, because they are much work for the upstream. Returns false if it should be tried again.
     async fn count_first(self: &Arc<Self>, gateway_client: &GatewayClient, quota: &Quota) -> bool {
         let Some(limit) = quota.hard.objects else { return true };
         if quota.per.is_some() {
