@@ -9,7 +9,7 @@ use std::{
 use anyhow::Context as _;
 use futures::{StreamExt as _, stream};
 use serde_json::{Value, json};
-use tokio::sync::OnceCell;
+use tokio::{sync::OnceCell, time::error::Elapsed};
 
 use crate::{
     allowed,
@@ -104,10 +104,14 @@ async fn reference(case: &'static Case) -> anyhow::Result<&'static Vec<Step>> {
 }
 
 async fn record(kind: TargetKind, case: &Case) -> anyhow::Result<Vec<Step>> {
+    // A case that hangs on the reference says nothing about Forebay.
+    let may_repeat = |error: &anyhow::Error| {
+        error.is::<cases::Disturbed>() || kind == TargetKind::REFERENCE && error.is::<Elapsed>()
+    };
     let mut repeats = 0..3;
     loop {
         match record_once(kind, case).await {
-            Err(error) if error.is::<cases::Disturbed>() && repeats.next().is_some() => {}
+            Err(error) if may_repeat(&error) && repeats.next().is_some() => {}
             recorded => return recorded,
         }
     }
