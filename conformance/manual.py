@@ -156,6 +156,15 @@ def a_benchmark(reader: Reader) -> None:
     reader.run("cat report.html", "Through the gateway, 99 % of writes finish within")
 
 
+def server(name: str, host: str, flags: str) -> str:
+    """The commands that run a member at a host, and write its process ID to `NAME.pid`."""
+    peer, client = f"http://{host}:2380", f"http://{host}:2379"
+    return (
+        f"echo $$ > {name}.pid; exec forebay server --name {name} {flags} --listen-peer-urls {peer} "
+        f"--initial-advertise-peer-urls {peer} --listen-client-urls {client} --advertise-client-urls {client}"
+    )
+
+
 def a_cluster_is_restored_from_its_last_member(reader: Reader) -> None:
     """The first member's directory is a link, and the second one's is wiped. The logs are elsewhere."""
     cluster = ",".join(f"{host}=http://{host}:2380" for host in HOSTS)
@@ -163,13 +172,8 @@ def a_cluster_is_restored_from_its_last_member(reader: Reader) -> None:
 
     def start(flags: str = "") -> None:
         for host in HOSTS:
-            peer, client = f"http://{host}:2380", f"http://{host}:2379"
-            reader.start(
-                f"echo $$ > {host}.pid; exec forebay server --name {host} --data-dir {host} {flags} "
-                f"--wal-dir {host}-log --initial-cluster {cluster} "
-                f"--listen-peer-urls {peer} --initial-advertise-peer-urls {peer} "
-                f"--listen-client-urls {client} --advertise-client-urls {client}"
-            )
+            folders = f"--data-dir {host} --wal-dir {host}-log"
+            reader.start(server(host, host, f"{folders} --initial-cluster {cluster} {flags}"))
         reader.until(f"{ctl} endpoint status")
 
     def restore(host: str, file: str) -> str:
@@ -201,12 +205,7 @@ def members_are_added_moved_and_removed(reader: Reader) -> None:
     ctl = f"forebay ctl --endpoints {HOSTS[0]}:2379"
 
     def start(name: str, host: str, *expected: str, flags: str = "", setup: str = ":") -> None:
-        peer, client = f"http://{host}:2380", f"http://{host}:2379"
-        reader.start(
-            f"{setup}; echo $$ > {name}.pid; exec forebay server --name {name} {flags} --listen-peer-urls {peer} "
-            f"--initial-advertise-peer-urls {peer} --listen-client-urls {client} --advertise-client-urls {client}",
-            *expected,
-        )
+        reader.start(f"{setup}; {server(name, host, flags)}", *expected)
 
     def stop(name: str, host: str) -> None:
         reader.run(f"kill $(cat {name}.pid)")

@@ -6,13 +6,12 @@
 //! of a stopped member. [`checks`] judges the facts without any I/O, so a test can state any condition. [`live`] lets a
 //! running process judge itself in the same way, for the console and the health pages.
 
-pub mod backups;
 pub mod certificate_files;
-pub mod certificate_metrics;
 mod checks;
 mod command;
 mod data_dir;
 mod facts;
+pub mod file_metrics;
 pub mod identify;
 pub mod live;
 mod log;

@@ -36,7 +36,7 @@ use self::{
     ports::{BoundPorts, PortHandlers, Ports},
 };
 use crate::{
-    doctor::{backups, certificate_files::CertificateFiles, certificate_metrics, identify, live::LiveDoctor},
+    doctor::{certificate_files::CertificateFiles, file_metrics, identify, live::LiveDoctor},
     flags::{
         gateway::GatewayConfig,
         server_config::{self, ServerConfig},
@@ -307,7 +307,7 @@ fn lock_memory() -> anyhow::Result<()> {
 fn registry(backups: Option<&Path>) -> anyhow::Result<Registry> {
     let registry = Registry::new();
     if let Some(dir) = backups {
-        backups::register(dir, &registry)?;
+        file_metrics::register_backups(dir, &registry)?;
     }
     registry.register(Box::new(forebay_edge::process_metrics::ProcessCollector::new()?))?;
     Ok(registry)
@@ -352,7 +352,7 @@ fn serve(
         admission.register(&options.names)?;
     }
     limits.full_ports.register(registry)?;
-    certificate_metrics::register(certificates.clone(), registry)?;
+    file_metrics::register_certificates(certificates.clone(), registry)?;
     let max_message_bytes = options.max_message_bytes;
     let http = HttpHandler::new(grpc.clone(), probes.clone(), options.clone(), registry)?;
     // The doctor of this process asks in JSON, even if clients may not.

@@ -4,12 +4,13 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     fmt::Write as _,
     sync::LazyLock,
+    time::{Duration, Instant},
 };
 
 use anyhow::Context as _;
 use futures::{StreamExt as _, stream};
 use serde_json::{Value, json};
-use tokio::{sync::OnceCell, time::error::Elapsed};
+use tokio::sync::OnceCell;
 
 use crate::{
     allowed,
@@ -42,6 +43,16 @@ struct CaseResult {
     /// All differences that are not allowed.
     failures: Vec<String>,
     errors: BTreeSet<String>,
+}
+
+/// A case has exceeded its time limit.
+#[derive(Debug, thiserror::Error)]
+#[error("the case has not ended after {after:.0?}; last step: {last_step:?}; log:\n{log}")]
+struct Unfinished {
+    /// Much more than the limit means that the test's own thread stood still.
+    after: Duration,
+    last_step: Option<Step>,
+    log: String,
 }
 
 /// Runs every case whose name contains `$CASE`, or all of them.
@@ -106,12 +117,14 @@ async fn reference(case: &'static Case) -> anyhow::Result<&'static Vec<Step>> {
 async fn record(kind: TargetKind, case: &Case) -> anyhow::Result<Vec<Step>> {
     // A case that hangs on the reference says nothing about Forebay.
     let may_repeat = |error: &anyhow::Error| {
-        error.is::<cases::Disturbed>() || kind == TargetKind::REFERENCE && error.is::<Elapsed>()
+        error.is::<cases::Disturbed>() || kind == TargetKind::REFERENCE && error.is::<Unfinished>()
     };
     let mut repeats = 0..3;
     loop {
         match record_once(kind, case).await {
-            Err(error) if may_repeat(&error) && repeats.next().is_some() => {}
+            Err(error) if may_repeat(&error) && repeats.next().is_some() => {
+                eprintln!("case {} on {kind} is repeated: {error:#}", case.name);
+            }
             recorded => return recorded,
         }
     }
@@ -120,7 +133,12 @@ async fn record(kind: TargetKind, case: &Case) -> anyhow::Result<Vec<Step>> {
 async fn record_once(kind: TargetKind, case: &Case) -> anyhow::Result<Vec<Step>> {
     let target = Target::start(kind, case.args).await?;
     let mut session = Session::open(&target).await?;
-    tokio::time::timeout(cases::LIMIT, (case.run)(&mut session)).await.context("the case does not end")??;
+    let began = Instant::now();
+    let Ok(result) = tokio::time::timeout(cases::LIMIT, (case.run)(&mut session)).await else {
+        let (after, last_step, log) = (began.elapsed(), session.steps.pop(), target.log());
+        return Err(Unfinished { after, last_step, log }.into());
+    };
+    result?;
     // Ending processes and removing their files can wait seconds for the disk. The other cases run on this thread, and
     // would miss their time limits meanwhile.
     tokio::task::spawn_blocking(move || drop(target)).await?;

@@ -32,16 +32,9 @@ use self::case::cases;
 pub const LIMIT: Duration = Duration::from_secs(60);
 
 /// The error of a case that a timer of the server has interfered with. The case is recorded again on a new server.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error("a timer of the server interfered with the case")]
 pub struct Disturbed;
-
-impl std::fmt::Display for Disturbed {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("a timer of the server interfered with the case")
-    }
-}
-
-impl std::error::Error for Disturbed {}
 
 /// Returns all cases.
 pub fn all() -> Vec<&'static Case> {

@@ -112,21 +112,15 @@ impl<'s> Rights<'s> {
 
     /// Checks that the caller may make this put.
     pub fn put(&self, request: &PutRequest, lessor: &Mutex<Lessor>) -> Result<(), Error> {
-        self.put_in_txn(request, lessor, &mut BTreeSet::new())
+        self.put_with_lease(request, request.lease, lessor)
     }
 
-    /// Checks a put. Its lease is skipped if it is in `checked`, because the check of a lease can take milliseconds,
-    /// and all puts of a txn may have the same one.
-    fn put_in_txn(
-        &self,
-        request: &PutRequest,
-        lessor: &Mutex<Lessor>,
-        checked: &mut BTreeSet<i64>,
-    ) -> Result<(), Error> {
+    /// Checks a put as if it had this lease.
+    fn put_with_lease(&self, request: &PutRequest, lease: i64, lessor: &Mutex<Lessor>) -> Result<(), Error> {
         let key = KeyRange::Key(request.key.clone());
         self.write(&key)?;
-        if request.lease == 0 || checked.insert(request.lease) {
-            self.write_lease(request.lease, lessor)?;
+        if lease != 0 {
+            self.write_lease(lease, lessor)?;
         }
         if request.prev_kv { self.read(&key) } else { Ok(()) }
     }
@@ -154,7 +148,11 @@ impl<'s> Rights<'s> {
         }
         request.success.iter().chain(&request.failure).try_for_each(|op| match &op.request {
             Some(Request::RequestRange(range)) => self.range(range),
-            Some(Request::RequestPut(put)) => self.put_in_txn(put, lessor, checked),
+            Some(Request::RequestPut(put)) => {
+                // The check of a lease can take milliseconds, and all puts may have the same one.
+                let is_unchecked = put.lease != 0 && checked.insert(put.lease);
+                self.put_with_lease(put, if is_unchecked { put.lease } else { 0 }, lessor)
+            }
             Some(Request::RequestDeleteRange(delete)) => self.delete_range(delete),
             Some(Request::RequestTxn(txn)) => self.nested_txn(txn, lessor, checked),
             None => Ok(()),

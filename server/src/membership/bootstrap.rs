@@ -60,7 +60,8 @@ pub enum BootstrapError {
     /// The list differs from the members of the running cluster.
     #[error(
         "--initial-cluster does not list the members of the running cluster: {0}; copy it from `etcdctl member add`. If \
-         the cluster has a wrong URL, correct that with `etcdctl member update`"
+         the cluster has a wrong URL, correct that with `etcdctl member update`; if it has no majority for that, see \
+         docs/MEMBERS.md"
     )]
     MembersMismatch(String),
     /// The version of the running cluster is too old or too new.

@@ -21,7 +21,7 @@ use forebay_storage::{
 };
 use prost::Message as _;
 
-use crate::clock::Clock;
+use crate::{clock::Clock, peer::id_text};
 
 use super::{
     AppliedPosition, Leadership, RaftConfig, RaftError, RaftMetrics, RaftThread, StateMachine, Transport,
@@ -262,7 +262,7 @@ impl OpenedLog {
         };
         let others = conf_state.voters.iter().chain(&conf_state.learners).filter(|member| **member != id);
         tracing::warn!(
-            removed_members = others.clone().map(|other| format!("{other:x}")).collect::<Vec<_>>().join(","),
+            removed_members = others.clone().map(|other| id_text(*other)).collect::<Vec<_>>().join(","),
             dropped_entries,
             "--force-new-cluster makes this member the only one; take the flag away now, or the next start removes the \
              members that were added meanwhile"

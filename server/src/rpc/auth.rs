@@ -6,7 +6,7 @@ use prost::Message;
 use tonic::Status;
 
 use crate::{
-    auth::{AuthNeed, AuthStore, Rights, check_length, to_entry},
+    auth::{AuthNeed, AuthStore, Caller, Rights, check_length, to_entry},
     member::{Deadline, Member, queue_error_status},
 };
 
@@ -17,15 +17,20 @@ const UNDECODABLE: &str = "auth: authentication failed, password was given for n
 /// Shorter passwords are accepted if no minimum is configured, but a warning is logged.
 const SHORT: usize = 8;
 
+/// Reads a request, and finds its caller and its deadline.
+async fn receive<M: Message + Default>(member: &Member, request: Request) -> Result<(M, Caller, Deadline), Status> {
+    let (parts, message) = grpc::unary::<M>(request, member.config().max_message_bytes()).await?;
+    let deadline = member.deadline(&parts.headers)?;
+    Ok((message, member.caller(&parts, deadline).await?, deadline))
+}
+
 /// Reads a request and proposes it. `entry` creates the log entry.
 async fn decode_and_propose<M: Message + Default>(
     member: &Member,
     request: Request,
     entry: impl FnOnce(M) -> InternalRaftRequest,
 ) -> Result<(), Status> {
-    let (parts, message) = grpc::unary::<M>(request, member.config().max_message_bytes()).await?;
-    let deadline = member.deadline(&parts.headers)?;
-    let caller = member.caller(&parts, deadline).await?;
+    let (message, caller, deadline) = receive(member, request).await?;
     member.propose(&caller, entry(message), deadline).await.map(drop)
 }
 
@@ -60,9 +65,7 @@ async fn propose_and_read<M: Message + Default + Clone, T>(
     entry: impl FnOnce(M) -> InternalRaftRequest,
     read: impl FnOnce(&AuthStore, &M) -> Result<T, Error>,
 ) -> Result<T, Status> {
-    let (parts, message) = grpc::unary::<M>(request, member.config().max_message_bytes()).await?;
-    let deadline = member.deadline(&parts.headers)?;
-    let caller = member.caller(&parts, deadline).await?;
+    let (message, caller, deadline) = receive::<M>(member, request).await?;
     // The entry is boxed, because it would add a kilobyte to each waiting call.
     let entry = Box::new(entry(message.clone()));
     member.propose(&caller, *entry.clone(), deadline).await?;
@@ -158,11 +161,7 @@ fn check_password(member: &Member, password: &str) -> Result<(), Status> {
 
 /// Returns the caller if it has the role root. Apply checks this again, but only after the password is hashed, which
 /// uses a core for a long time.
-async fn may_hash(
-    member: &Member,
-    parts: &http::request::Parts,
-    deadline: Deadline,
-) -> Result<crate::auth::Caller, Status> {
+async fn may_hash(member: &Member, parts: &http::request::Parts, deadline: Deadline) -> Result<Caller, Status> {
     let caller = member.caller(parts, deadline).await?;
     if member.auth().authorize(&caller, |rights| rights.admin()).is_err() {
         // This member may not have applied the entry that gives the caller this role.

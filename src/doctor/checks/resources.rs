@@ -5,10 +5,10 @@ use std::time::{Duration, SystemTime};
 use super::{Finding, ctl, ctl_at_voters, fail, pass, seconds, skip, skip_without_metrics, statuses, warn};
 use crate::{
     doctor::{
-        backups::NEWEST,
         command::{on_host, shell},
         data_dir::DataDir,
         facts::{Endpoint, Facts, Status, host},
+        file_metrics::NEWEST_BACKUP,
         log::LogSummary,
         machine::Machine,
         text::format_duration,
@@ -350,7 +350,7 @@ pub(super) fn backups(facts: &Facts) -> Finding {
     }
     // Processes with --backups report the time of the newest file.
     let reported = facts.endpoints.iter().filter_map(|endpoint| {
-        let (labels, written) = endpoint.page.as_ref()?.samples(NEWEST).next()?;
+        let (labels, written) = endpoint.page.as_ref()?.samples(NEWEST_BACKUP).next()?;
         Some((labels.get("dir"), written))
     });
     match reported.max_by(|a, b| a.1.total_cmp(&b.1)) {

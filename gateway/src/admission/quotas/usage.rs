@@ -62,6 +62,12 @@ impl FirstCount {
     }
 }
 
+/// Asks the upstream for the number of keys in a range. Returns `None` if it refuses, or takes too long.
+async fn count_upstream(gateway_client: &GatewayClient, range: &KeyRange) -> Option<u64> {
+    let response: RangeResponse = gateway_client.unary(RANGE, &guard::count_of(range), COUNT_MAX).await.ok()?;
+    Some(response.count.cast_unsigned())
+}
+
 impl Admission {
     /// Keeps the usage current for as long as the future is polled. Without that, it would change only with a put, and
     /// an alert would not end after deletes.
@@ -85,11 +91,9 @@ impl Admission {
                 }
             }
             for budget in self.0.budgets.stale(GAUGE_AGE_MAX, RECOUNTS_MAX) {
-                let request = guard::count_of(&budget.range());
                 // If the gateway may not count, the last count stays, and is tried again later.
-                let counted = gateway_client.unary::<RangeResponse>(RANGE, &request, COUNT_MAX).await;
-                budget
-                    .count(counted.map_or_else(|_| budget.known().unwrap_or(0), |answer| answer.count.cast_unsigned()));
+                let counted = count_upstream(gateway_client, &budget.range()).await;
+                budget.count(counted.or_else(|| budget.known()).unwrap_or(0));
             }
         }
     }
@@ -163,10 +167,10 @@ impl AdmissionState {
         if budget.known().is_some() {
             return true;
         }
-        let counted = gateway_client.unary::<RangeResponse>(RANGE, &guard::count_of(&budget.range()), COUNT_MAX).await;
+        let counted = count_upstream(gateway_client, &budget.range()).await;
         // A write may have asked for a newer count meanwhile.
-        if let (Ok(answer), None) = (counted, budget.known()) {
-            budget.estimate(answer.count.cast_unsigned());
+        if let (Some(objects), None) = (counted, budget.known()) {
+            budget.estimate(objects);
         }
         budget.known().is_some()
     }

@@ -1,32 +1,58 @@
-//! Metrics with the times between which the certificates of this process are valid.
+//! Metrics that are read from files: the time of the newest backup, and how long certificates are valid.
 
-use std::{thread, time::Duration};
+use std::{
+    io,
+    path::Path,
+    thread,
+    time::{Duration, SystemTime},
+};
 
-use prometheus::{IntGaugeVec, Opts, Registry};
+use prometheus::{GaugeVec, IntGaugeVec, Opts, Registry};
 
-use super::certificate_files::CertificateFiles;
+use super::{certificate_files::CertificateFiles, facts::newest_backup};
+
+/// The metric with the time of the newest backup. 0 means that the folder has none.
+pub(super) const NEWEST_BACKUP: &str = "forebay_newest_backup_timestamp_seconds";
 
 /// How often the files are read.
 const INTERVAL: Duration = Duration::from_secs(60);
 
-struct ValidityGauges {
-    not_before: IntGaugeVec,
-    not_after: IntGaugeVec,
+/// Adds the metric for the folder of `--backups` to a registry. It appears once the folder was read.
+pub fn register_backups(dir: &Path, registry: &Registry) -> anyhow::Result<()> {
+    let help = "Modification time of the newest backup in the --backups directory; 0 if there is none.";
+    let gauge = GaugeVec::new(Opts::new(NEWEST_BACKUP, help), &["dir"])?;
+    registry.register(Box::new(gauge.clone()))?;
+    let (label, dir) = (super::absolute(&dir.to_string_lossy()), dir.to_owned());
+    Ok(keep_updating("backups", move || {
+        let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+        let written = newest_backup(&dir).newest.map_or(0.0, |(_, age, _)| now.saturating_sub(age).as_secs_f64());
+        gauge.with_label_values(&[&label]).set(written);
+    })?)
 }
 
-/// Adds the metrics to a registry. A thread of its own reads the files, because a network mount may not respond.
-pub fn register(files: CertificateFiles, registry: &Registry) -> anyhow::Result<()> {
+/// Adds the metrics for certificates to a registry.
+pub fn register_certificates(files: CertificateFiles, registry: &Registry) -> anyhow::Result<()> {
     if files.own.is_empty() && files.authorities.is_empty() {
         return Ok(());
     }
     let gauges = ValidityGauges::register(registry)?;
-    thread::Builder::new().name("certificates".into()).spawn(move || {
+    Ok(keep_updating("certificates", move || gauges.update(&files))?)
+}
+
+/// Calls `update` again and again on a thread of its own, because a network mount may not respond.
+fn keep_updating(thread_name: &str, update: impl Fn() + Send + 'static) -> io::Result<()> {
+    let repeat = move || {
         loop {
-            gauges.update(&files);
+            update();
             thread::sleep(INTERVAL);
         }
-    })?;
-    Ok(())
+    };
+    thread::Builder::new().name(thread_name.into()).spawn(repeat).map(drop)
+}
+
+struct ValidityGauges {
+    not_before: IntGaugeVec,
+    not_after: IntGaugeVec,
 }
 
 impl ValidityGauges {
