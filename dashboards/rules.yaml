@@ -43,6 +43,14 @@ groups:
           summary: A port has no room for more connections.
           description: '{{ $labels.instance }} is at the limit {{ $labels.limit }}. It closes idle connections, and delays or refuses new ones.'
           runbook_url: https://github.com/forebay/forebay/blob/main/dashboards/RUNBOOKS.md#forebayconnectionsusedup
+      - alert: ForebayPortMemoryUsedUp
+        expr: forebay_ports_at_memory_limit > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: Messages in transit fill the memory of a port.
+          description: '{{ $labels.instance }} refuses large requests and lists with "too many requests".'
+          runbook_url: https://github.com/forebay/forebay/blob/main/dashboards/RUNBOOKS.md#forebayportmemoryusedup
       - alert: ForebayCertificateExpires
         # The last fifth of its life, and 30 days at most. Programs renew short-lived certificates before that.
         expr: |-
@@ -153,7 +161,8 @@ groups:
           description: '{{ $labels.instance }} passes every read on to the members.'
           runbook_url: https://github.com/forebay/forebay/blob/main/dashboards/RUNBOOKS.md#forebaymirrormissing
       - alert: ForebayMirrorStale
-        expr: forebay_mirror_lag_seconds > 5
+        # The lag starts at 0 again whenever the mirror reaches an earlier target, or is listed again.
+        expr: forebay_mirror_lag_seconds > 5 or avg_over_time(forebay_mirror_lag_seconds[5m]) > 5
         for: 1m
         labels: {severity: warning}
         annotations:

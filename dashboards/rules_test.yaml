@@ -194,6 +194,21 @@ tests:
               runbook_url: https://github.com/forebay/forebay/blob/main/dashboards/RUNBOOKS.md#forebayconnectionsusedup
   - interval: 1m
     input_series:
+      - series: 'forebay_ports_at_memory_limit{instance="g1", job="forebay"}'
+        values: '0 1 0 1x5'
+    alert_rule_test:
+      - eval_time: 3m
+        alertname: ForebayPortMemoryUsedUp
+      - eval_time: 6m
+        alertname: ForebayPortMemoryUsedUp
+        exp_alerts:
+          - exp_labels: {instance: g1, job: forebay, severity: warning}
+            exp_annotations:
+              summary: Messages in transit fill the memory of a port.
+              description: g1 refuses large requests and lists with "too many requests".
+              runbook_url: https://github.com/forebay/forebay/blob/main/dashboards/RUNBOOKS.md#forebayportmemoryusedup
+  - interval: 1m
+    input_series:
       - series: 'forebay_mirror_serving{instance="g1", job="forebay"}'
         values: '0x20'
       - series: 'forebay_mirror_enabled{instance="g1", job="forebay"}'
@@ -217,6 +232,11 @@ tests:
     input_series:
       - series: 'forebay_mirror_lag_seconds{instance="g1", job="forebay"}'
         values: '6x20'
+      # This one never catches up, but its lag starts again. The next one was behind only once.
+      - series: 'forebay_mirror_lag_seconds{instance="g2", job="forebay"}'
+        values: '0 20 0 20 0 20'
+      - series: 'forebay_mirror_lag_seconds{instance="g3", job="forebay"}'
+        values: '0 0 0 0 20 0'
     alert_rule_test:
       - eval_time: 30s
         alertname: ForebayMirrorStale
@@ -227,6 +247,11 @@ tests:
             exp_annotations:
               summary: A mirror is behind its upstream.
               description: 'g1 has been behind for 6s. Linearizable reads wait or are passed on; none is stale.'
+              runbook_url: https://github.com/forebay/forebay/blob/main/dashboards/RUNBOOKS.md#forebaymirrorstale
+          - exp_labels: {instance: g2, job: forebay, severity: warning}
+            exp_annotations:
+              summary: A mirror is behind its upstream.
+              description: 'g2 has been behind for 20s. Linearizable reads wait or are passed on; none is stale.'
               runbook_url: https://github.com/forebay/forebay/blob/main/dashboards/RUNBOOKS.md#forebaymirrorstale
   - interval: 1m
     input_series:

@@ -40,7 +40,7 @@ use self::{
 };
 pub use self::{
     drain::Drain,
-    limit_alarm::FullPortsGauge,
+    limit_alarm::FullPortsGauges,
     limits::ListenerLimits,
     memory::{MemoryExhausted, MemoryPermit, RequestMemory, ResponseInProgress, SHORT, with_guard},
     request::{Peer, is_grpc},

@@ -13,7 +13,7 @@ use std::{
 };
 
 use forebay_edge::{
-    listener::{self, Drain, FullPortsGauge, Listener, ListenerLimits, Port},
+    listener::{self, Drain, FullPortsGauges, Listener, ListenerLimits, Port},
     tls::Connector,
 };
 use forebay_keyspace::watch::Hub;
@@ -75,7 +75,7 @@ pub struct PeerPorts {
     /// TLS for connections to members with https URLs.
     pub connector: Option<Connector>,
     /// Shows that a port has reached a limit of connections. The caller registers it.
-    pub full_ports: FullPortsGauge,
+    pub full_ports: FullPortsGauges,
 }
 
 /// Starts a member. It answers its peers and its probes, but may serve clients only after [`Member::join`].
@@ -473,7 +473,7 @@ fn spawn(task: impl Future<Output = ()> + Send + 'static) {
 /// Serves requests of other members until this member stops.
 fn serve_peers(
     ports: Vec<Port>,
-    full_ports: &FullPortsGauge,
+    full_ports: &FullPortsGauges,
     service: &PeerService,
     timeouts: Timeouts,
     member: &Member,

@@ -259,7 +259,9 @@ impl<S> Slot<S> {
             (Slot::Urls(_) | Slot::Origins(_), Node::List(items)) if own_file => {
                 self.set(settings, &texts(items)?.join(","))
             }
-            (Slot::Other(ValueSyntax::Bool, _), node) if let Some(value) = node.as_bool() => {
+            (Slot::Other(ValueSyntax::Bool, _) | Slot::Unused(ValueSyntax::Bool, _), node)
+                if let Some(value) = node.as_bool() =>
+            {
                 self.set(settings, &value.to_string())
             }
             (Slot::Other(..), Node::Bool(value)) => self.set(settings, &value.to_string()),

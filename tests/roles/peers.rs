@@ -11,6 +11,7 @@ use forebay_edge::tls::{
     test_ca::{Authority, CertificateSpec},
 };
 use rustix::process::Signal;
+use serde_json::Value;
 use tokio::{net::TcpStream, time::timeout};
 
 use crate::role::{Role, SYSTEM_CAS, exchange, free_port, request};
@@ -168,6 +169,29 @@ async fn a_member_logs_the_lines_of_etcd_that_start_scripts_wait_for() {
         let members = pair(dir.path(), ["same", token]);
         let has_lines = |member: &Role| lines.iter().all(|line| member.log_text().contains(line));
         members[1].wait_until(lines[0], async || members.iter().any(has_lines)).await;
+    }
+}
+
+/// Bitnami's entry point deletes the member's data when it sees the second line.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_logs_an_id_mismatch_only_if_it_is_taken_for_an_unknown_member() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut members = pair(dir.path(), ["same"; 2]);
+    members.iter_mut().for_each(Role::ready);
+    let response = members[0].ask_plain("/v3/cluster/member/list", "{}").await;
+    let list: Value = serde_json::from_str(response.split_once("\r\n\r\n").unwrap().1).unwrap();
+    let hex = |id: &Value| format!("{:x}", id.as_str().unwrap().parse::<u64>().unwrap());
+    let (own, others): (Vec<_>, Vec<_>) =
+        list["members"].as_array().unwrap().iter().partition(|member| member["ID"] == list["header"]["member_id"]);
+    let address = own[0]["peerURLs"][0].as_str().unwrap().trim_start_matches("http://");
+    let (cluster, other) = (hex(&list["header"]["cluster_id"]), hex(&others[0]["ID"]));
+    for (to, line) in [(&*other, "expects another member"), ("1", "ignored streaming request; ID mismatch")] {
+        assert!(!members[0].log_text().contains("ID mismatch"), "{}", members[0].log_text());
+        let fields = format!("X-Etcd-Cluster-ID: {cluster}\r\nX-Server-Version: 3.7.0\r\nX-Raft-To: {to}\r\nHost:");
+        let request = request(&format!("/raft/stream/message/{other}"), "").replace("Host:", &fields);
+        let response = exchange(TcpStream::connect(address).await.unwrap(), &request).await;
+        assert!(response.contains("to field mismatch"), "{response}");
+        members[0].wait_for_log(line, 10).await;
     }
 }
 

@@ -121,7 +121,7 @@ impl ConnectionActivity {
 impl ConnectionLimiter {
     pub(super) fn new(limits: ListenerLimits) -> Arc<ConnectionLimiter> {
         let (budget, backlog) = (MemoryBudget::new(&limits), ListenerBacklog::new(limits.max_backlog_bytes));
-        let alarm = Mutex::new(LimitAlarm::new(limits.full_ports.clone()));
+        let alarm = Mutex::new(LimitAlarm::new(&limits.full_ports));
         let (start, connections) = (Instant::now(), Mutex::default());
         Arc::new(ConnectionLimiter { limits, budget, backlog, alarm, start, connections })
     }
@@ -226,6 +226,11 @@ impl ConnectionPermit {
     /// The memory that all connections of the listener share.
     pub(super) fn budget(&self) -> &MemoryBudget {
         &self.0.limiter.budget
+    }
+
+    /// The alarms of the listener.
+    pub(super) fn alarm(&self) -> &Mutex<LimitAlarm> {
+        &self.0.limiter.alarm
     }
 
     /// The backlog of this connection, and that of all connections of the listener.

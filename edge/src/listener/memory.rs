@@ -161,7 +161,13 @@ impl RequestMemory {
     /// Like [`RequestMemory::try_hold`], for what cannot wait, such as a request that is being received. Responses that
     /// wait do not keep it out.
     pub fn try_hold_with_reserve(&self, bytes: usize) -> Result<MemoryPermit, MemoryExhausted> {
-        self.try_reserve(bytes, true)
+        self.try_reserve(bytes, true).map_err(|_| self.refuse())
+    }
+
+    /// Returns the error for a request that gets no memory, and tells the operator.
+    pub fn refuse(&self) -> MemoryExhausted {
+        self.exchange.iter().for_each(|exchange| exchange.connection.alarm().lock().raise_for_memory());
+        MemoryExhausted
     }
 
     fn try_reserve(&self, bytes: usize, may_use_reserve: bool) -> Result<MemoryPermit, MemoryExhausted> {
@@ -177,13 +183,13 @@ impl RequestMemory {
         bytes: usize,
         kept_bytes: usize,
     ) -> Result<impl Future<Output = Result<MemoryPermit, MemoryExhausted>> + use<>, MemoryExhausted> {
-        let units = u32::try_from((CALL_BYTES + kept_bytes).div_ceil(UNIT)).map_err(|_| MemoryExhausted)?;
-        let exchange = self.exchange.as_ref().filter(|_| self.reads_may_wait).ok_or(MemoryExhausted)?;
+        let units = u32::try_from((CALL_BYTES + kept_bytes).div_ceil(UNIT)).map_err(|_| self.refuse())?;
+        let exchange = self.exchange.as_ref().filter(|_| self.reads_may_wait).ok_or_else(|| self.refuse())?;
         let room = Arc::clone(&exchange.budget().waiting_room).try_acquire_many_owned(units);
-        let (room, memory) = (room.map_err(|_| MemoryExhausted)?, self.clone());
+        let (room, memory) = (room.map_err(|_| self.refuse())?, self.clone());
         Ok(async move {
             let _room = room;
-            tokio::time::timeout(READ_WAIT_MAX, memory.hold(bytes)).await.map_err(|_| MemoryExhausted)
+            tokio::time::timeout(READ_WAIT_MAX, memory.hold(bytes)).await.map_err(|_| memory.refuse())
         })
     }
 
@@ -374,6 +380,7 @@ mod tests {
     use futures::{FutureExt as _, poll};
 
     use super::*;
+    use crate::listener::{connection_limiter::ConnectionLimiter, limits::ListenerLimits};
 
     #[tokio::test]
     async fn a_refused_reservation_holds_nothing_and_waiters_are_served_in_order() {
@@ -475,6 +482,21 @@ mod tests {
         assert!(!is_cut_after(8).await);
         assert!(is_cut_after(20).await);
         drop(held);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_operator_learns_of_a_refused_read_but_not_of_one_that_waits() {
+        let (limits, registry) = (ListenerLimits::default(), prometheus::Registry::new());
+        limits.full_ports.register(&registry).unwrap();
+        let ports_at_limit = || registry.gather()[1].get_metric()[0].get_gauge().get_value();
+        let bytes = limits.max_answer_bytes;
+        let memory = RequestMemory::new(ConnectionLimiter::new(limits).take([127, 0, 0, 1].into()).unwrap());
+        let _held = memory.try_hold(bytes).unwrap();
+        assert!(memory.try_hold(bytes).is_err());
+        let waiting = memory.queue_for_read(bytes, 0).unwrap();
+        assert_eq!(ports_at_limit(), 0.0);
+        assert!(waiting.await.is_err());
+        assert_eq!(ports_at_limit(), 1.0);
     }
 
     #[test]

@@ -84,6 +84,7 @@ pub(super) struct HubState {
     /// The compacted revision that is sent to the watchers that the last purge ended.
     purged_at: i64,
     streams: usize,
+    /// The number of watchers that [lag](WatcherEntry::is_lagging).
     unsynced: usize,
     /// Watchers that compaction has ended, but that the client has not cancelled.
     ended: usize,
@@ -128,6 +129,8 @@ struct WatcherEntry {
     /// The index of the watcher in its group.
     position: u32,
     wants: u8,
+    /// False if a feed delivers all its events. It then never becomes synced, although it does not lag.
+    is_mirrored: bool,
 }
 
 /// A progress notice that waits until its revision is published.
@@ -260,7 +263,7 @@ impl Hub {
                     wakes.push(entry.mailbox.clone());
                 }
             }
-            *unsynced = entries.len();
+            *unsynced = entries.iter().filter(|(_, entry)| entry.is_lagging()).count();
         }
         wakes.iter().for_each(|mailbox| mailbox.wake());
     }
@@ -273,7 +276,7 @@ impl Hub {
     /// The clients that have unsynced watchers.
     pub fn slow_clients(&self) -> BTreeSet<SocketAddr> {
         let state = self.shared.state.lock();
-        let unsynced = state.entries.iter().filter(|(_, entry)| entry.live_from == UNSYNCED).take(state.unsynced);
+        let unsynced = state.entries.iter().filter(|(_, entry)| entry.is_lagging()).take(state.unsynced);
         unsynced.filter_map(|(_, entry)| entry.mailbox.client.get().copied()).collect()
     }
 
@@ -333,11 +336,12 @@ impl SharedHub {
         let catch_up_from = (!mirrored || next <= state.published).then_some(next);
         let group = state.index.group(range);
         let live_from = if catch_up_from.is_some() { UNSYNCED } else { next };
-        state.unsynced += usize::from(catch_up_from.is_some());
+        state.unsynced += usize::from(mirrored && catch_up_from.is_some());
         let position = narrow(state.index.get(group).entries.len());
         let mailbox = mailbox.clone();
         mailbox.joined();
-        let entry = state.entries.insert(WatcherEntry { live_from, mailbox, watcher, group, position, wants });
+        let entry = WatcherEntry { live_from, mailbox, watcher, group, position, wants, is_mirrored: mirrored };
+        let entry = state.entries.insert(entry);
         state.index.get_mut(group).entries.push(entry);
         WatcherStart { entry, span: state.index.span(group).clone(), revision, catch_up_from }
     }
@@ -489,8 +493,8 @@ impl HubState {
 
     /// Removes a watcher. The hub delivers nothing to it afterwards.
     pub(super) fn leave(&mut self, handle: u32) {
-        let WatcherEntry { live_from, group, position, .. } = self.entries.remove(handle);
-        self.unsynced -= usize::from(live_from == UNSYNCED);
+        let entry @ WatcherEntry { group, position, .. } = self.entries.remove(handle);
+        self.unsynced -= usize::from(entry.is_lagging());
         let entries = &mut self.index.get_mut(group).entries;
         entries.swap_remove(position as usize);
         match entries.get(position as usize) {
@@ -523,6 +527,11 @@ impl HubState {
 }
 
 impl WatcherEntry {
+    /// Returns true if the watcher is unsynced, and should become synced.
+    fn is_lagging(&self) -> bool {
+        self.is_mirrored && self.live_from == UNSYNCED
+    }
+
     fn lag(&mut self, next: i64, wakes: &mut Vec<Arc<Mailbox>>) {
         self.live_from = UNSYNCED;
         if self.mailbox.lag(self.watcher, next) == PostOutcome::Wake {

@@ -142,7 +142,16 @@ impl PeerService {
             self.learn_sender(headers);
             return Err(not_found("error sender not found"));
         };
-        if text_of(headers, &RAFT_TO) != Some(&*id_text(peers.identity().member_id)) {
+        let (own_id, wanted_id) = (id_text(peers.identity().member_id), text_of(headers, &RAFT_TO));
+        if wanted_id != Some(&own_id) {
+            // At etcd's text, Bitnami's start script deletes the data and joins anew. That would be wrong if the sender
+            // has only used an address that another member had before.
+            let is_misrouted = wanted_id.and_then(id_of).and_then(|id| peers.link(id)).is_some_and(|to| to.is_member());
+            let text = match is_misrouted {
+                true => "a peer expects another member at this address; check the peer URLs and their DNS records",
+                false => "ignored streaming request; ID mismatch",
+            };
+            tracing::warn!(local_member_id = own_id, remote_peer_id = id_text(from), wanted_id, "{text}");
             return Err((StatusCode::PRECONDITION_FAILED, "to field mismatch".into()));
         }
         Ok(Response::new(Body::new(StreamBody::attach(link, kind))))

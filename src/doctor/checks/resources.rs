@@ -258,6 +258,17 @@ pub(super) fn connections(facts: &Facts) -> Option<Finding> {
     })
 }
 
+/// Reports an endpoint that refuses requests because its clients' messages fill a port's memory.
+pub(super) fn port_memory(facts: &Facts) -> Option<Finding> {
+    facts.endpoints.iter().find_map(|endpoint| {
+        endpoint.page.as_ref()?.sum("forebay_ports_at_memory_limit").filter(|ports| *ports > 0.0)?;
+        let url = &endpoint.url;
+        let evidence = format!("{url} has refused requests in the last minute: messages in transit fill its memory");
+        // Slow readers have long send queues.
+        Some(warn("connections", evidence, on_host(host(url), "ss -Htn state established")))
+    })
+}
+
 /// Checks disk latency and the network between members.
 pub(super) fn disk_and_network(facts: &Facts) -> Vec<Finding> {
     let mut findings = Vec::new();

@@ -380,6 +380,12 @@ fn a_port_without_room_for_connections_is_found() {
 }
 
 #[test]
+fn a_port_without_memory_for_messages_is_found() {
+    let found = found_by_gateway("connections", MetricsPage::parse("forebay_ports_at_memory_limit 1\n"));
+    assert!(found.evidence.contains("messages in transit"));
+}
+
+#[test]
 fn disagreeing_members_an_even_count_and_unstarted_members_are_found() {
     assert_eq!(verdict("members", |facts| drop(facts.endpoints[1].members.pop())), CheckStatus::Fail);
     let even = |facts: &mut Facts| facts.endpoints.iter_mut().for_each(|endpoint| drop(endpoint.members.pop()));

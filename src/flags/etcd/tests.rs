@@ -271,7 +271,7 @@ fn older_keys_prevent_no_start_unless_they_ask_for_a_proxy() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let path = dir.path().join("etcd.conf.yml");
     let text = "experimental-watch-progress-notify-interval: 5s\nexperimental-compaction-batch-limit: many\n\
-                experimental-initial-corrupt-check: yes\nmemory-limit: 536870912\n";
+                experimental-initial-corrupt-check: yes\nmemory-limit: 536870912\nenable-pprof: off\n";
     std::fs::write(&path, text).expect("a writable file");
     let (config, notices) = config(&[&format!("--config-file={}", path.display())], &[]);
     assert_eq!(config.member.watch_progress_notify_interval.as_secs(), 5);

@@ -22,11 +22,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use forebay_edge::{
-    Body, BoxError, Response, grpc,
-    listener::{MemoryExhausted, RequestMemory},
-    trace,
-};
+use forebay_edge::{Body, BoxError, Response, grpc, listener::RequestMemory, trace};
 use forebay_policies::{RejectReason, Rpc, SeatRequest, Work, adaptive::UpstreamOutcome};
 use forebay_proto::{Error, KeyRange, methods::Shape};
 use futures::FutureExt as _;
@@ -178,7 +174,7 @@ impl<S: Handler> Handler for SeatLayer<S> {
             match call.request.extensions().get::<RequestMemory>() {
                 Some(memory) if self.reserves_memory(&admitted) => memory.mark_as_counted(),
                 // Thousands of its calls may have queued before the client stopped reading.
-                Some(memory) if memory.exceeds_backlog() => return Err(CallFailure::Refused(MemoryExhausted.into())),
+                Some(memory) if memory.exceeds_backlog() => return Err(CallFailure::Refused(memory.refuse().into())),
                 _ => {}
             }
             self.inner.handle(call).await

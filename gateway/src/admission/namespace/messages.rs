@@ -7,7 +7,7 @@ use bytes::{Buf as _, Bytes, BytesMut};
 use forebay_edge::{
     Body, BoxError, blocking,
     grpc::{self, PREFIX},
-    listener::{MemoryExhausted, MemoryPermit, RequestMemory, SHORT, with_guard},
+    listener::{MemoryPermit, RequestMemory, SHORT, with_guard},
 };
 use futures::stream;
 use http_body::Frame;
@@ -70,7 +70,7 @@ impl<R: FnMut(&[u8], &mut Vec<u8>) -> Option<()>> MessageRewriter<R> {
                 };
                 if self.permit.is_none() {
                     (self.body, self.buffer) = Default::default();
-                    return Ok(Some(Frame::trailers(grpc::trailers(&MemoryExhausted.into()))));
+                    return Ok(Some(Frame::trailers(grpc::trailers(&self.memory.refuse().into()))));
                 }
             }
             match self.body.frame().await.transpose()?.map(Frame::into_data) {

@@ -224,6 +224,7 @@ fn an_unmirrored_range_keeps_its_feed() {
     assert_eq!(client.shown(), ["0@1 created"], "the mirror is at 1, and headers may not go down from 2");
     world.put("a", "2");
     assert_eq!(client.shown(), ["0@2 elsewhere=x@2"]);
+    assert_eq!((world.hub.stats().watchers, world.hub.stats().unsynced), (1, 0), "it does not count as slow");
     world.put("a", "3");
     client.stream.request_progress();
     assert_eq!(client.shown(), Vec::<String>::new(), "the feed has not said yet that there is nothing more");
