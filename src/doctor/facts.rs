@@ -74,7 +74,7 @@ pub(super) struct Endpoint {
     pub(super) members: Vec<Member>,
     /// The ID and first client URL of each voter.
     pub(super) voter_urls: Vec<(u64, String)>,
-    pub(super) alarms: Vec<String>,
+    pub(super) alarms: Vec<Alarm>,
     pub(super) page: Option<MetricsPage>,
     /// Latencies of linearizable reads of one key, shortest first.
     pub(super) reads: Vec<Duration>,
@@ -160,6 +160,15 @@ pub(super) struct Member {
     pub(super) is_learner: bool,
     /// The host for other members.
     pub(super) host: String,
+}
+
+/// An alarm of the cluster.
+#[derive(Clone, Debug)]
+pub(super) struct Alarm {
+    /// `NOSPACE` or `CORRUPT`.
+    pub(super) name: String,
+    /// The member that it is about; 0 if that is unknown.
+    pub(super) member_id: u64,
 }
 
 /// The newest backup in a directory.
@@ -356,10 +365,16 @@ fn status_from_metrics(page: &MetricsPage) -> Option<Status> {
     })
 }
 
-/// Returns the names of the alarms in a status, such as `NOSPACE`. A call that lists alarms would need a raft entry.
-fn alarms(status: &Value) -> Vec<String> {
+/// Returns the alarms in a status, from errors such as `memberID:7 alarm:NOSPACE`. A call that lists alarms would need
+/// a raft entry.
+fn alarms(status: &Value) -> Vec<Alarm> {
+    let alarm = |error: &str| {
+        let (member, name) = error.split_once("alarm:")?;
+        let member_id = member.trim().trim_start_matches("memberID:").parse().unwrap_or(0);
+        Some(Alarm { name: name.trim().to_owned(), member_id })
+    };
     let errors = status["errors"].as_array().into_iter().flatten().filter_map(Value::as_str);
-    errors.filter_map(|error| Some(error.split_once("alarm:")?.1.trim().to_owned())).collect()
+    errors.filter_map(alarm).collect()
 }
 
 fn member(value: &Value) -> Member {

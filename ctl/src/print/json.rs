@@ -3,7 +3,6 @@
 
 use std::fmt::{Display, Write as _};
 
-use base64::{Engine as _, prelude::BASE64_STANDARD};
 use forebay_proto::{
     etcdserverpb::{Member, ResponseHeader},
     mvccpb::KeyValue,
@@ -21,11 +20,13 @@ impl Object {
     }
 
     /// Adds a field. The value is already JSON.
-    pub fn raw(mut self, name: &str, json: impl Display) -> Object {
-        if self.text.len() > 1 {
-            self.text.push(',');
-        }
-        write!(self.text, "\"{name}\":{json}").expect("a string takes everything");
+    pub fn raw(self, name: &str, json: impl Display) -> Object {
+        self.field(name, |out| append(out, json))
+    }
+
+    fn field(mut self, name: &str, append_value: impl FnOnce(&mut String)) -> Object {
+        self.text.extend([if self.text.len() > 1 { ",\"" } else { "\"" }, name, "\":"]);
+        append_value(&mut self.text);
         self
     }
 
@@ -51,12 +52,12 @@ impl Object {
     }
 
     pub fn bytes(self, name: &str, value: &[u8]) -> Object {
-        self.some(name, (!value.is_empty()).then(|| bytes(value)))
+        if value.is_empty() { self } else { self.field(name, |out| append_bytes(out, value)) }
     }
 
     pub fn list<J: Display>(self, name: &str, items: impl IntoIterator<Item = J>) -> Object {
-        let list = list(items);
-        self.some(name, (list != "[]").then_some(list))
+        let mut items = items.into_iter().peekable();
+        if items.peek().is_none() { self } else { self.field(name, |out| append_list(out, items)) }
     }
 
     pub fn end(mut self) -> String {
@@ -66,12 +67,34 @@ impl Object {
 }
 
 pub fn list<J: Display>(items: impl IntoIterator<Item = J>) -> String {
-    let items: Vec<String> = items.into_iter().map(|item| item.to_string()).collect();
-    format!("[{}]", items.join(","))
+    let mut out = String::new();
+    append_list(&mut out, items);
+    out
 }
 
 pub fn bytes(value: &[u8]) -> String {
-    format!("\"{}\"", BASE64_STANDARD.encode(value))
+    let mut out = String::new();
+    append_bytes(&mut out, value);
+    out
+}
+
+fn append(out: &mut String, json: impl Display) {
+    write!(out, "{json}").expect("a string takes everything");
+}
+
+fn append_list<J: Display>(out: &mut String, items: impl IntoIterator<Item = J>) {
+    out.push('[');
+    for (index, item) in items.into_iter().enumerate() {
+        out.push_str(if index > 0 { "," } else { "" });
+        append(out, item);
+    }
+    out.push(']');
+}
+
+fn append_bytes(out: &mut String, value: &[u8]) {
+    out.push('"');
+    base64_simd::STANDARD.encode_append(value, out);
+    out.push('"');
 }
 
 /// Formats a string. Characters with a special meaning in HTML or JavaScript are escaped.

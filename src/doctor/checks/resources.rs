@@ -98,12 +98,28 @@ pub(super) fn log(log: &LogSummary) -> Finding {
 /// is still blocked.
 const PATIENT: &str = "--command-timeout=30m";
 
+/// The IDs of the members that have this alarm.
+fn alarms(facts: &Facts, name: &str) -> impl Iterator<Item = u64> {
+    let all = facts.endpoints.iter().flat_map(|endpoint| &endpoint.alarms);
+    all.filter(move |alarm| alarm.name == name).map(|alarm| alarm.member_id)
+}
+
+/// Reports the alarm CORRUPT. It stays when its member is removed.
+fn corruption(facts: &Facts) -> Option<Finding> {
+    alarms(facts, "CORRUPT").next()?;
+    let members = || facts.endpoints.iter().flat_map(|endpoint| &endpoint.members);
+    let is_removed = |id| id != 0 && members().next().is_some() && members().all(|member| member.id != id);
+    if alarms(facts, "CORRUPT").all(is_removed) {
+        let evidence = "alarm CORRUPT of a removed member: writes are refused until it is disarmed";
+        return Some(fail("space", evidence, ctl_at_voters(facts, "alarm disarm")));
+    }
+    Some(fail("space", "alarm CORRUPT: members have different data", ctl(facts, "endpoint hashkv --cluster")))
+}
+
 /// Checks the space quota and alarms.
 pub(super) fn space(facts: &Facts) -> Finding {
-    let alarms: Vec<&str> = facts.endpoints.iter().flat_map(|endpoint| &endpoint.alarms).map(String::as_str).collect();
-    if alarms.contains(&"CORRUPT") {
-        let next = ctl(facts, "endpoint hashkv --cluster");
-        return fail("space", "alarm CORRUPT: members have different data", next);
+    if let Some(finding) = corruption(facts) {
+        return finding;
     }
     let revision = statuses(facts).map(|(_, status)| status.revision).max().unwrap_or(0);
     // A compaction fails if the revision is compacted already. The next step is needed then too.
@@ -111,7 +127,8 @@ pub(super) fn space(facts: &Facts) -> Finding {
     let defrag = ctl_at_voters(facts, &format!("defrag {PATIENT}"));
     let shrink = format!("{compact}; {defrag}");
     // A status from the metrics has no alarms.
-    if alarms.contains(&"NOSPACE") || facts.endpoints.iter().any(|endpoint| endpoint.health.1.contains("NOSPACE")) {
+    let in_health = facts.endpoints.iter().any(|endpoint| endpoint.health.1.contains("NOSPACE"));
+    if in_health || alarms(facts, "NOSPACE").next().is_some() {
         let next = format!("{shrink} && {}", ctl_at_voters(facts, "alarm disarm"));
         return fail("space", "alarm NOSPACE: all writes but deletes are refused (database space exceeded)", next);
     }

@@ -6,7 +6,7 @@ use serde_json::json;
 use super::*;
 use crate::doctor::{
     data_dir::DataDir,
-    facts::{Backup, Member},
+    facts::{Alarm, Backup, Member},
     log::LogSummary,
     machine::Machine,
     metrics_page::MetricsPage,
@@ -399,7 +399,7 @@ fn disagreeing_members_an_even_count_and_unstarted_members_are_found() {
 fn space_that_runs_out_is_found() {
     let alarm = |name: &str| {
         let name = name.to_owned();
-        move |facts: &mut Facts| facts.endpoints[0].alarms.push(name)
+        move |facts: &mut Facts| facts.endpoints[0].alarms.push(Alarm { name, member_id: 1 })
     };
     let finding = found("space", alarm("NOSPACE"));
     assert!(finding.next.expect("commands").contains("alarm disarm"));
@@ -409,6 +409,11 @@ fn space_that_runs_out_is_found() {
     });
     assert!(with_learner.next.is_some_and(|next| next.contains("10.0.0.3") && !next.contains("10.0.0.2")));
     assert_eq!(verdict("space", alarm("CORRUPT")), CheckStatus::Fail);
+    let suggests_disarming = |member_id| {
+        let alarm = Alarm { name: "CORRUPT".into(), member_id };
+        found("space", |facts| facts.endpoints[0].alarms.push(alarm)).next.unwrap().contains("alarm disarm")
+    };
+    assert_eq!([0, 1, 99].map(suggests_disarming), [false, false, true], "only for a removed member");
     assert_eq!(verdict("space", |facts| status(facts).db_size = (2 << 30) / 100 * 85), CheckStatus::Warn);
     assert_eq!(verdict("space", |facts| status(facts).db_size = (2 << 30) / 100 * 97), CheckStatus::Fail);
     let fragmented = |facts: &mut Facts| status(facts).db_size = 400 << 20;
