@@ -184,7 +184,7 @@ groups:
           description: '{{ $labels.instance }} found a page of its mirror to differ from the upstream at the same revision, and began anew.'
           runbook_url: https://github.com/forebay/forebay/blob/main/dashboards/RUNBOOKS.md#forebaymirrordiffers
       - alert: ForebayCoalescingCollapsed
-        expr: forebay_mirror_upstream_watches / clamp_min(forebay_mirror_watchers, 50) > 0.5
+        expr: forebay_mirror_private_watches / clamp_min(forebay_mirror_watchers, 50) > 0.5
         for: 10m
         labels: {severity: warning}
         annotations:

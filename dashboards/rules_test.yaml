@@ -285,7 +285,7 @@ tests:
               runbook_url: https://github.com/forebay/forebay/blob/main/dashboards/RUNBOOKS.md#forebaymirrordiffers
   - interval: 1m
     input_series:
-      - series: 'forebay_mirror_upstream_watches{instance="g1", job="forebay"}'
+      - series: 'forebay_mirror_private_watches{instance="g1", job="forebay"}'
         values: '80x40'
       - series: 'forebay_mirror_watchers{instance="g1", job="forebay"}'
         values: '100x40'

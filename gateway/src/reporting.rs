@@ -170,6 +170,21 @@ impl Reporter {
         self.report_refusal(request.client.name(&policy.identity), request.rpc, request.key(), report);
     }
 
+    /// Reports a create request in a Watch stream that begins to wait for a rate. Its client sees only silence.
+    pub(crate) fn report_waiting_watcher(&self, policy: &Policy, request: &Request<'_>, rule: &str, wait: Duration) {
+        let sums = RequestSums { requests: 1, bytes: request.bytes, queued: 1, ..RequestSums::default() };
+        self.count(policy, request, sums, None);
+        if wait >= self.slow && self.slow_lines.check().is_ok() {
+            tracing::warn!(
+                client = %request.client.name(&policy.identity),
+                prefix = %prefix::folder(request.key(), ACCOUNT_DEPTH).escape_ascii(),
+                rule,
+                rate_wait_ms = wait.as_millis() as u64,
+                "a new watcher waits for the rate of its rule"
+            );
+        }
+    }
+
     /// Counts and logs a refusal. This is called once for every refusal that a client receives.
     pub(crate) fn report_refusal(&self, client: ClientName<'_>, rpc: Rpc, key: &[u8], report: &RefusalReport) {
         self.metrics.refused.with_label_values(&[&*report.rule, &*report.reason]).inc();

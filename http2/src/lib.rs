@@ -30,6 +30,11 @@ pub use self::{
 /// The first bytes that a client sends.
 pub const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
+/// The cause in the error of a server's connection whose client has broken a rule of HTTP/2, or a limit.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct ClientFault(&'static str);
+
 /// The reason why a stream ended early.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {

@@ -274,7 +274,7 @@ where
                     }
                     let text = *text;
                     let _ = ready!(this.wire.poll_shutdown(cx));
-                    return Poll::Ready(Err(io::Error::other(text)));
+                    return Poll::Ready(Err(io::Error::other(crate::ClientFault(text))));
                 }
                 ConnectionState::Draining if is_written && this.streams.len() == 0 => {
                     ready!(this.wire.poll_shutdown(cx))?;

@@ -12,10 +12,10 @@ use forebay_proto::etcdserverpb::{
     Compare, DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest, PutRequest, RangeRequest, RequestOp,
     TxnRequest, compare::CompareResult, kv_client::KvClient, lease_client::LeaseClient, request_op::Request,
 };
-use tokio::task::JoinSet;
+use tokio::{io::AsyncWriteExt as _, net::TcpStream, task::JoinSet};
 use tonic::{Code, Status};
 
-use crate::role::{Role, forebay};
+use crate::role::{Role, forebay, request};
 
 /// The limit in requests a second, and the burst. The burst makes up for a machine that stops for a second.
 const RATE: f64 = 20.0;
@@ -154,6 +154,21 @@ async fn g11_more_connections_do_not_give_a_client_a_larger_share() {
     let refused: Vec<_> = log.lines().filter(|line| line.contains("refused a request")).collect();
     let tells_of = |client: &str| refused.iter().any(|line| line.contains(client) && line.contains("\"reads\""));
     assert!(refused.len() == 2 && tells_of("ip=127.0.2.1") && tells_of("ip=127.0.2.2"), "{refused:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_watcher_that_waits_for_its_rate_is_logged_and_counts_as_queued() {
+    let scratch = tempfile::tempdir().unwrap();
+    let dir = scratch.path();
+    let policy = POLICY.replace("[Range]", "[Watch]").replace("20/s, burst: 20", "1/m, burst: 1");
+    std::fs::write(dir.join("policy.yaml"), policy).unwrap();
+    let member = server(dir);
+    let gateway = gateway(dir, member.port);
+    let mut stream = TcpStream::connect(("127.0.0.1", gateway.port)).await.unwrap();
+    let creates = r#"{"create_request":{"key":"YQ=="}}"#.repeat(2);
+    stream.write_all(request("/v3/watch", &creates).as_bytes()).await.unwrap();
+    gateway.wait_for_log("a new watcher waits for the rate of its rule", 10).await;
+    gateway.wait_for_page("/forebay/v1/top", r#""queued":1"#).await;
 }
 
 fn put(key: &str) -> PutRequest {

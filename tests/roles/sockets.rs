@@ -195,3 +195,14 @@ async fn the_metrics_page_shows_that_the_peer_port_is_full() {
     let page = server.ask_plain("/metrics", "").await;
     assert!(page.contains("forebay_ports_at_connection_limit{limit=\"open_files\"} 1\n"), "{page}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_connection_that_is_closed_for_its_pings_is_logged() {
+    const SETTINGS: &[u8] = b"\0\0\0\x04\0\0\0\0\0";
+    const PING: &[u8] = b"\0\0\x08\x06\0\0\0\0\0any data";
+    let dir = tempfile::tempdir().unwrap();
+    let server = Role::member(dir.path(), &dir.path().join("data"), "http", &[]);
+    let mut client = TcpStream::connect(("127.0.0.1", server.port)).await.unwrap();
+    client.write_all(&[b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", SETTINGS, &PING.repeat(5)].concat()).await.unwrap();
+    server.wait_for_log("too_many_pings", 10).await;
+}

@@ -12,7 +12,10 @@ use std::{
 };
 
 use bytes::Bytes;
-use forebay_http2::server::{Connection, ServerSettings};
+use forebay_http2::{
+    ClientFault,
+    server::{Connection, ServerSettings},
+};
 use futures::{StreamExt as _, stream::FuturesUnordered};
 use governor::{DefaultDirectRateLimiter, Quota, RateLimiter};
 use tokio::{
@@ -45,7 +48,7 @@ const PLAIN_READ: u64 = 64 << 10;
 /// How long a connection may take to close after it was asked to.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Limits the warnings about new connections that are rejected. Any client can cause them.
+/// Limits the warnings about connections that are rejected, or closed for a fault. Any client can cause them.
 static REJECTION_LINES: LazyLock<DefaultDirectRateLimiter> =
     LazyLock::new(|| RateLimiter::direct(Quota::per_minute(const { NonZeroU32::new(60).unwrap() })));
 
@@ -116,10 +119,14 @@ impl ListenerContext {
                     .await
             }
             Ok(DetectedProtocol::Proxy) => return log_rejection(&PROXY_PROTOCOL, address),
-            Err(error) => Err(error.to_string()),
+            Err(error) => Err(error),
         };
-        if let Err(error) = ended {
-            tracing::debug!(error, peer = %address, "connection ended");
+        let Err(error) = ended else { return };
+        // Such as `too_many_pings`. The client only reconnects, so nobody else would tell the operator.
+        if error.get_ref().is_some_and(|cause| cause.is::<ClientFault>()) && REJECTION_LINES.check().is_ok() {
+            tracing::warn!(%error, peer = %address, "closed a connection whose client broke a rule of HTTP/2");
+        } else {
+            tracing::debug!(%error, peer = %address, "connection ended");
         }
     }
 }
@@ -159,19 +166,15 @@ async fn accept_tls(
 }
 
 /// Serves a connection until it ends or must be closed.
-async fn serve_until_closed<C, E>(
+async fn serve_until_closed<C: Future<Output = io::Result<()>>>(
     serving: C,
     shut_down: impl Fn(Pin<&mut C>),
     drain: &Drain,
     permit: &ConnectionPermit,
     address: SocketAddr,
-) -> Result<(), String>
-where
-    C: Future<Output = Result<(), E>>,
-    E: Display,
-{
+) -> io::Result<()> {
     let mut serving = pin!(serving);
-    let ended = tokio::select! {
+    tokio::select! {
         biased;
         reason = poll_when_woken(CloseReason::wait(drain, permit)) => match reason {
             CloseReason::Drain => {
@@ -180,7 +183,7 @@ where
             }
             CloseReason::Stalled => {
                 tracing::warn!(peer = %address, "closed a stalled connection because other requests need its memory");
-                return Ok(());
+                Ok(())
             }
             CloseReason::Requested => {
                 shut_down(serving.as_mut());
@@ -188,8 +191,7 @@ where
             }
         },
         ended = serving.as_mut() => ended,
-    };
-    ended.map_err(|error| error.to_string())
+    }
 }
 
 /// The reason why the server closes a connection.

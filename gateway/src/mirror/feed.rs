@@ -245,6 +245,7 @@ impl MirrorFeed {
     async fn pause_without_mirror(&mut self, pause: Duration) {
         self.drop_mirror().await;
         self.state.set_unavailable();
+        self.state.metrics.lag(0, None);
         let mut rollbacks = self.state.rollbacks();
         if time::timeout(pause, rollbacks.wait_for(Option::is_some)).await.is_ok() {
             self.state.forget();

@@ -54,6 +54,7 @@ pub(crate) struct MirrorMetrics {
     watchers: IntGauge,
     slow_watchers: IntGauge,
     upstream_watches: IntGauge,
+    private_watches: IntGauge,
     catch_ups: IntCounter,
     reconnects: IntCounterVec,
     rebuilds: IntCounterVec,
@@ -180,6 +181,10 @@ impl MirrorMetrics {
                 "Watches open at the upstream, including catch-ups. \
                  Divide client watchers by this for the coalescing ratio.",
             )?,
+            private_watches: gauge(
+                "forebay_mirror_private_watches",
+                "Watches open at the upstream that serve a single watcher: catch-ups, and those of keys outside the mirror.",
+            )?,
             catch_ups: counter(
                 "forebay_mirror_catch_ups_total",
                 "Private upstream watches for clients that start outside of the mirror's window.",
@@ -282,9 +287,12 @@ impl MirrorMetrics {
 
     /// Counts watches as open at the upstream until the returned value is dropped.
     pub(super) fn upstream_watches(&self, count: usize) -> OpenWatches {
-        let count = i64::try_from(count).unwrap_or(i64::MAX);
-        self.upstream_watches.add(count);
-        OpenWatches { gauge: self.upstream_watches.clone(), count }
+        OpenWatches::new(&self.upstream_watches, count)
+    }
+
+    /// Counts an upstream watch for a single watcher until the returned value is dropped.
+    pub(super) fn private_watch(&self) -> [OpenWatches; 2] {
+        [&self.upstream_watches, &self.private_watches].map(|gauge| OpenWatches::new(gauge, 1))
     }
 }
 
@@ -292,6 +300,14 @@ impl MirrorMetrics {
 pub(super) struct OpenWatches {
     gauge: IntGauge,
     count: i64,
+}
+
+impl OpenWatches {
+    fn new(gauge: &IntGauge, count: usize) -> OpenWatches {
+        let count = i64::try_from(count).unwrap_or(i64::MAX);
+        gauge.add(count);
+        OpenWatches { gauge: gauge.clone(), count }
+    }
 }
 
 impl Drop for OpenWatches {

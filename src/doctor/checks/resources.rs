@@ -126,11 +126,18 @@ pub(super) fn space(facts: &Facts) -> Finding {
     let compact = ctl_at_voters(facts, &format!("compact --physical {revision} {PATIENT}"));
     let defrag = ctl_at_voters(facts, &format!("defrag {PATIENT}"));
     let shrink = format!("{compact}; {defrag}");
+    let learners = statuses(facts).filter(|(_, status)| status.is_learner).map(|(endpoint, _)| endpoint.url.as_str());
+    let about_learners: String = learners
+        .map(|url| {
+            format!("; the learner {url} refuses defrag, so stop it after the compaction for `forebay utl defrag`")
+        })
+        .collect();
     // A status from the metrics has no alarms.
     let in_health = facts.endpoints.iter().any(|endpoint| endpoint.health.1.contains("NOSPACE"));
     if in_health || alarms(facts, "NOSPACE").next().is_some() {
         let next = format!("{shrink} && {}", ctl_at_voters(facts, "alarm disarm"));
-        return fail("space", "alarm NOSPACE: all writes but deletes are refused (database space exceeded)", next);
+        let evidence = "alarm NOSPACE: all writes but deletes are refused (database space exceeded)";
+        return fail("space", format!("{evidence}{about_learners}"), next);
     }
     let quota = |endpoint: &Endpoint, status: &Status| {
         let reported = endpoint.page.as_ref().and_then(|page| page.sum("etcd_server_quota_backend_bytes"));
@@ -165,6 +172,7 @@ pub(super) fn space(facts: &Facts) -> Finding {
     let is_fragmented = status.db_size > 100 << 20 && status.db_size_in_use * 2 < status.db_size;
     // A compaction makes watchers that are behind list again, so it is left out if free pages are enough.
     let shrink = if is_fragmented { defrag } else { shrink };
+    let evidence = if percent >= 80 || is_fragmented { evidence + &about_learners } else { evidence };
     match percent {
         80.. if !is_member(endpoint) && status.quota.is_none() => {
             let evidence = format!("{evidence}; the quota is assumed, because no member has told it");
@@ -172,6 +180,7 @@ pub(super) fn space(facts: &Facts) -> Finding {
         }
         95.. => fail("space", evidence, shrink),
         80..95 => warn("space", evidence, shrink),
+        _ if is_fragmented && status.is_learner => warn("space", evidence, shrink),
         _ if is_fragmented => warn("space", evidence, facts.access.ctl(&endpoint.url, &format!("defrag {PATIENT}"))),
         _ => pass("space", evidence),
     }
@@ -203,7 +212,7 @@ pub(super) fn memory(facts: &Facts) -> Option<Finding> {
     } else if watchers > keys.max(revision as f64) {
         ("watchers and connections take memory too".to_owned(), on_host(host(url), "ss -tn state established"))
     } else {
-        let compact = facts.access.ctl(url, &format!("compact --physical {revision} {PATIENT}"));
+        let compact = ctl_at_voters(facts, &format!("compact --physical {revision} {PATIENT}"));
         ("a compaction frees only deleted keys and old versions".to_owned(), compact)
     };
     let content = format!("It has {keys:.0} keys, {leases:.0} leases and {watchers:.0} watchers; {advice}");

@@ -407,6 +407,7 @@ fn space_that_runs_out_is_found() {
         alarm("NOSPACE")(facts);
         status(facts).is_learner = true;
     });
+    assert!(with_learner.evidence.contains("the learner http://10.0.0.2:2379 refuses defrag"), "{with_learner:?}");
     assert!(with_learner.next.is_some_and(|next| next.contains("10.0.0.3") && !next.contains("10.0.0.2")));
     assert_eq!(verdict("space", alarm("CORRUPT")), CheckStatus::Fail);
     let suggests_disarming = |member_id| {

@@ -24,7 +24,7 @@ use tonic::Status;
 use super::{BudgetUsage, byte_quotas::own_byte_quotas, guard};
 use crate::{
     admission::{Admission, AdmissionState},
-    own_calls::gateway_client::GatewayClient,
+    own_calls::{gateway_client::GatewayClient, identity::denial},
 };
 
 /// The time between two updates from the mirror while no client writes. It keeps the ledgers from falling far behind.
@@ -62,10 +62,10 @@ impl FirstCount {
     }
 }
 
-/// Asks the upstream for the number of keys in a range. Returns `None` if it refuses, or takes too long.
-async fn count_upstream(gateway_client: &GatewayClient, range: &KeyRange) -> Option<u64> {
-    let response: RangeResponse = gateway_client.unary(RANGE, &guard::count_of(range), COUNT_MAX).await.ok()?;
-    Some(response.count.cast_unsigned())
+/// Asks the upstream for the number of keys in a range.
+async fn count_upstream(gateway_client: &GatewayClient, range: &KeyRange) -> Result<u64, Status> {
+    let response: RangeResponse = gateway_client.unary(RANGE, &guard::count_of(range), COUNT_MAX).await?;
+    Ok(response.count.cast_unsigned())
 }
 
 impl Admission {
@@ -91,9 +91,10 @@ impl Admission {
                 }
             }
             for budget in self.0.budgets.stale(GAUGE_AGE_MAX, RECOUNTS_MAX) {
-                // If the gateway may not count, the last count stays, and is tried again later.
-                let counted = count_upstream(gateway_client, &budget.range()).await;
-                budget.count(counted.or_else(|| budget.known()).unwrap_or(0));
+                match count_upstream(gateway_client, &budget.range()).await {
+                    Ok(objects) => drop(budget.count(objects)),
+                    Err(status) => budget.record_failed_recount(denial(status.message()).is_some()),
+                }
             }
         }
     }
@@ -169,7 +170,7 @@ impl AdmissionState {
         }
         let counted = count_upstream(gateway_client, &budget.range()).await;
         // A write may have asked for a newer count meanwhile.
-        if let (Some(objects), None) = (counted, budget.known()) {
+        if let (Ok(objects), None) = (counted, budget.known()) {
             budget.estimate(objects);
         }
         budget.known().is_some()

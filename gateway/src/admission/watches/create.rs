@@ -1,6 +1,6 @@
 //! Decides about one create request: charges it to its rule, and waits for the rate and a seat.
 
-use std::{sync::Arc, time::Duration};
+use std::{mem, sync::Arc, time::Duration};
 
 use forebay_policies::{ActualCost, ChargeDecision, Cost, Limit, Receipt, RejectReason, Request, Rpc, SeatRequest};
 use forebay_proto::{Error, KeyRange};
@@ -75,7 +75,7 @@ impl WatchSession {
             return CreateOutcome::Refused(watch_scanner::cancel_reason(&Error::InvalidAuthToken.into()));
         }
         let shared = &self.admission.0;
-        let began = now();
+        let (began, mut has_waited) = (now(), false);
         loop {
             let policy = shared.active_policy.load_full();
             let request = Request {
@@ -101,10 +101,16 @@ impl WatchSession {
                 let active = &shared.active_policy.load().policy;
                 active.rule(active.classify(&request, &cost).rule).has_rates_of(policy.policy.rule(class.rule))
             };
+            let mut report_wait = |wait| {
+                if !mem::replace(&mut has_waited, true) {
+                    shared.reporter.report_waiting_watcher(&policy.policy, &request, &rule, wait);
+                }
+            };
             let (wait, receipt) = match charge.verdict {
                 ChargeDecision::Pass(wait, receipt) => (wait, receipt),
                 ChargeDecision::Refuse(refusal) => match (refusal.limit, refusal.retry_after) {
                     (Limit::Requests | Limit::Load, Some(after)) => {
+                        report_wait(after);
                         sleep_while(after, has_same_rates).await;
                         continue;
                     }
@@ -128,6 +134,7 @@ impl WatchSession {
             // The client may leave meanwhile. Dropping `open` then frees its place among the watches, and its turn.
             if !wait.is_zero() {
                 shared.metrics.rate_wait.observe(wait.as_secs_f64());
+                report_wait(wait);
                 open.waits_for_rate = true;
                 if !sleep_while(wait, has_same_rates).await {
                     continue;

@@ -143,14 +143,14 @@ struct OpenStream {
     progress_request_at: Instant,
     /// The earliest time for that, so that a client cannot flood the upstream through its private watches.
     progress_allowed_at: Instant,
-    _counted: OpenWatches,
+    _counted: [OpenWatches; 2],
 }
 
 impl OpenStream {
     async fn new(state: &MirrorState, identity: &CallerIdentity, request: &WatchCreateRequest) -> Option<OpenStream> {
         let opening = open(&state.caller, identity, vec![request.clone()]);
         let (requests, replies) = time::timeout(OPEN_MAX, opening).await.ok()?.ok()?;
-        let _counted = state.metrics.upstream_watches(1);
+        let _counted = state.metrics.private_watch();
         let is_recent = state.caller.upstream().version().is_some_and(always_reports_progress);
         let progress_at = Instant::now() + if is_recent { Duration::ZERO } else { PROGRESS_FIRST_OF_OLD };
         Some(OpenStream {

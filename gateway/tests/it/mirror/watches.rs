@@ -50,6 +50,7 @@ async fn b20_a_watch_from_before_the_window_sees_everything_once_and_in_order() 
     assert_eq!(stream.events(1).await, ["7 k v5"]);
     stream.is_silent().await;
     assert_eq!(setup.metric("forebay_mirror_upstream_watches", ""), 1.0, "the private one is closed");
+    assert_eq!(setup.metric("forebay_mirror_private_watches", ""), 0.0);
     assert_eq!(setup.etcd.calls("Watch"), 2, "one to mirror, one to catch up");
 }
 
@@ -129,7 +130,9 @@ async fn catch_ups_are_limited_and_unread_ones_hold_no_permit() {
                 let due = (seen + 2..).map(|revision| revision as i64).take(events.len());
                 assert!(revisions.eq(due), "each once, in order");
                 seen += events.len();
-                open_max = open_max.max(setup.metric("forebay_mirror_upstream_watches", ""));
+                let open = setup.metric("forebay_mirror_upstream_watches", "");
+                assert_eq!(setup.metric("forebay_mirror_private_watches", ""), open - 1.0, "all but the mirror's own");
+                open_max = open_max.max(open);
                 if number % 2 == 0 {
                     sleep(Duration::from_secs(10)).await;
                 }
