@@ -232,11 +232,13 @@ tests:
     input_series:
       - series: 'forebay_mirror_lag_seconds{instance="g1", job="forebay"}'
         values: '6x20'
-      # This one never catches up, but its lag starts again. The next one was behind only once.
+      # This one never catches up, but its lag starts again. The others were behind only once.
       - series: 'forebay_mirror_lag_seconds{instance="g2", job="forebay"}'
         values: '0 20 0 20 0 20'
       - series: 'forebay_mirror_lag_seconds{instance="g3", job="forebay"}'
         values: '0 0 0 0 20 0'
+      - series: 'forebay_mirror_lag_seconds{instance="g4", job="forebay"}'
+        values: '0 0 30 90 0 0'
     alert_rule_test:
       - eval_time: 30s
         alertname: ForebayMirrorStale

@@ -159,7 +159,7 @@ impl RequestMemory {
     }
 
     /// Like [`RequestMemory::try_hold`], for what cannot wait, such as a request that is being received. Responses that
-    /// wait do not keep it out.
+    /// wait do not keep it out. A failure counts as a refused request.
     pub fn try_hold_with_reserve(&self, bytes: usize) -> Result<MemoryPermit, MemoryExhausted> {
         self.try_reserve(bytes, true).map_err(|_| self.refuse())
     }
@@ -170,7 +170,7 @@ impl RequestMemory {
         MemoryExhausted
     }
 
-    fn try_reserve(&self, bytes: usize, may_use_reserve: bool) -> Result<MemoryPermit, MemoryExhausted> {
+    pub(super) fn try_reserve(&self, bytes: usize, may_use_reserve: bool) -> Result<MemoryPermit, MemoryExhausted> {
         let Some((exchange, share)) = self.counted(bytes) else { return Ok(MemoryPermit::default()) };
         let reserved = exchange.try_reserve(share, may_use_reserve).ok_or(MemoryExhausted)?;
         Ok(self.keep(MemoryPermit::of(reserved)))

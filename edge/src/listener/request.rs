@@ -16,7 +16,7 @@ use http_body::{Frame, SizeHint};
 use super::{
     connection_limiter::{ConnectionPermit, RequestGuard},
     host,
-    memory::{MemoryExhausted, RequestMemory, backlog::ResponseBacklog},
+    memory::{RequestMemory, backlog::ResponseBacklog},
     upload_turns::UploadTurns,
 };
 use crate::{
@@ -63,9 +63,7 @@ impl ConnectionContext<'_> {
         });
         let fault = if is_grpc { None } else { host::fault(&request) };
         let response_future = match fault {
-            None if memory.exceeds_backlog() => {
-                Either::Right(future::ready(too_many_requests(memory.refuse(), is_grpc)))
-            }
+            None if memory.exceeds_backlog() => Either::Right(future::ready(too_many_requests(&memory, is_grpc))),
             None => Either::Left(self.service.call(request)),
             Some(fault) => {
                 let status = http::StatusCode::BAD_REQUEST;
@@ -74,13 +72,11 @@ impl ConnectionContext<'_> {
         };
         response_future.map(move |response| {
             let uncounted = response.body().uncounted();
-            let response = match memory.try_hold_with_reserve(uncounted) {
+            let response = match memory.try_reserve(uncounted, true) {
                 Ok(memory_permit) if memory_permit.is_counted() => response.map(|body| body.holding(memory_permit)),
-                Ok(_) if only_reads && uncounted > 0 && memory.exceeds_backlog() => {
-                    too_many_requests(memory.refuse(), is_grpc)
-                }
+                Ok(_) if only_reads && uncounted > 0 && memory.exceeds_backlog() => too_many_requests(&memory, is_grpc),
                 Ok(_) => response,
-                Err(exhausted) if only_reads => too_many_requests(exhausted, is_grpc),
+                Err(_) if only_reads => too_many_requests(&memory, is_grpc),
                 // The request may already have changed data, so it must not be refused now. Such a response is not long
                 // either.
                 Err(_) => response,
@@ -130,8 +126,8 @@ fn only_reads(is_grpc: bool, method: &http::Method, path: &str) -> bool {
 }
 
 /// The response that etcd sends when it has too many requests.
-fn too_many_requests(cause: MemoryExhausted, is_grpc: bool) -> Response {
-    let status = cause.into();
+fn too_many_requests(memory: &RequestMemory, is_grpc: bool) -> Response {
+    let status = memory.refuse().into();
     if is_grpc { crate::grpc::refuse(status) } else { refused(&status) }
 }
 

@@ -4,7 +4,7 @@ use std::{
     io::Read as _,
     sync::{
         Arc,
-        atomic::{AtomicUsize, Ordering},
+        atomic::{AtomicU64, AtomicUsize, Ordering},
     },
     time::{Duration, Instant},
 };
@@ -64,6 +64,8 @@ pub(super) struct Link {
     /// Set if this member opens streams to the other one, as it does to all members of the cluster. A sender that is
     /// not in the membership yet only gets responses.
     is_member: Mutex<bool>,
+    /// The wrong ID that the other member has last taken this one for; 0 once it has the right one.
+    pub(super) mistaken_for: AtomicU64,
 }
 
 impl Link {
@@ -81,6 +83,7 @@ impl Link {
             active_since: Mutex::new(None),
             tasks: Mutex::new(Vec::new()),
             is_member: Mutex::new(false),
+            mistaken_for: AtomicU64::new(0),
         });
         link.spawn(pump(link.clone(), waiting));
         link

@@ -1,6 +1,6 @@
 //! Serves the requests of other members on the peer port.
 
-use std::sync::Arc;
+use std::sync::{Arc, atomic::Ordering};
 
 use forebay_edge::{Body, Request, Response, Service};
 use forebay_proto::raftpb::{Message, MessageType};
@@ -142,20 +142,29 @@ impl PeerService {
             self.learn_sender(headers);
             return Err(not_found("error sender not found"));
         };
-        let (own_id, wanted_id) = (id_text(peers.identity().member_id), text_of(headers, &RAFT_TO));
-        if wanted_id != Some(&own_id) {
-            // At etcd's text, Bitnami's start script deletes the data and joins anew. That would be wrong if the sender
-            // has only used an address that another member had before.
-            let is_misrouted = wanted_id.and_then(id_of).and_then(|id| peers.link(id)).is_some_and(|to| to.is_member());
-            let text = match is_misrouted {
-                true => "a peer expects another member at this address; check the peer URLs and their DNS records",
-                false => "ignored streaming request; ID mismatch",
-            };
-            tracing::warn!(local_member_id = own_id, remote_peer_id = id_text(from), wanted_id, "{text}");
+        let to = text_of(headers, &RAFT_TO).and_then(id_of);
+        if to != Some(peers.identity().member_id) {
+            // The sender tries again many times a second.
+            if let Some(to) = to.filter(|to| link.mistaken_for.swap(*to, Ordering::Relaxed) != *to) {
+                log_wrong_target(peers, from, to);
+            }
             return Err((StatusCode::PRECONDITION_FAILED, "to field mismatch".into()));
         }
+        link.mistaken_for.store(0, Ordering::Relaxed);
         Ok(Response::new(Body::new(StreamBody::attach(link, kind))))
     }
+}
+
+/// Logs that the member `from` takes this one for `to`.
+fn log_wrong_target(peers: &Peers, from: u64, to: u64) {
+    // At etcd's text, Bitnami's start script deletes the data and joins anew. A member needs that if the others have
+    // replaced it or were restored, but not if it has only got the address of another current member.
+    let text = match peers.link(to).is_some_and(|link| link.is_member()) {
+        true => "a peer expects another member at this address; check the peer URLs and their DNS records",
+        false => "ignored streaming request; ID mismatch",
+    };
+    let [local_member_id, remote_peer_id, wanted_id] = [peers.identity().member_id, from, to].map(id_text);
+    tracing::warn!(local_member_id, remote_peer_id, wanted_id, "{text}");
 }
 
 /// Checks that the sender is a member of this cluster with a compatible version.

@@ -128,9 +128,7 @@ pub(super) fn space(facts: &Facts) -> Finding {
     let shrink = format!("{compact}; {defrag}");
     let learners = statuses(facts).filter(|(_, status)| status.is_learner).map(|(endpoint, _)| endpoint.url.as_str());
     let about_learners: String = learners
-        .map(|url| {
-            format!("; the learner {url} refuses defrag, so stop it after the compaction for `forebay utl defrag`")
-        })
+        .map(|url| format!("; the learner {url} refuses defrag, so stop it, and run `forebay utl defrag` there"))
         .collect();
     // A status from the metrics has no alarms.
     let in_health = facts.endpoints.iter().any(|endpoint| endpoint.health.1.contains("NOSPACE"));
@@ -172,7 +170,8 @@ pub(super) fn space(facts: &Facts) -> Finding {
     let is_fragmented = status.db_size > 100 << 20 && status.db_size_in_use * 2 < status.db_size;
     // A compaction makes watchers that are behind list again, so it is left out if free pages are enough.
     let shrink = if is_fragmented { defrag } else { shrink };
-    let evidence = if percent >= 80 || is_fragmented { evidence + &about_learners } else { evidence };
+    let evidence =
+        if percent >= 80 || is_fragmented && status.is_learner { evidence + &about_learners } else { evidence };
     match percent {
         80.. if !is_member(endpoint) && status.quota.is_none() => {
             let evidence = format!("{evidence}; the quota is assumed, because no member has told it");

@@ -31,9 +31,9 @@ pub(crate) struct BudgetUsage {
 /// How long a count is used. Writes that bypass the gateway are missing in it.
 pub(super) const COUNT_AGE_MAX: Duration = Duration::from_millis(100);
 
-/// A count is forgotten after this many recounts in a row that the gateway was not allowed to make. That takes ten
-/// minutes, so that the usage stays visible while a client tries to write now and then.
-const DENIED_RECOUNTS_MAX: u64 = 40;
+/// How long a count is kept that the gateway may not renew. The usage stays visible while a client tries to write now
+/// and then.
+const DENIED_MAX: Duration = Duration::from_secs(600);
 
 /// The state of one budget.
 pub(super) struct ObjectBudget {
@@ -42,7 +42,8 @@ pub(super) struct ObjectBudget {
     pub(super) guard: Bytes,
     pub(super) limit: u64,
     count: Mutex<Option<(u64, Instant)>>,
-    denied_recounts: AtomicU64,
+    /// The first denied recount since the last count.
+    denied_since: Mutex<Option<Instant>>,
     /// The last count that a guarded write has asked for, and when it asked.
     exact_count: Mutex<Option<(GuardedCount, Instant)>>,
     /// Objects of writes that were sent without a guard and have no response yet.
@@ -137,7 +138,7 @@ impl ObjectBudget {
             guard: guard.freeze(),
             limit,
             count: Mutex::default(),
-            denied_recounts: AtomicU64::new(0),
+            denied_since: Mutex::default(),
             exact_count: Mutex::default(),
             pending: AtomicU64::new(0),
             uncounted: AtomicU64::new(0),
@@ -178,7 +179,7 @@ impl ObjectBudget {
     /// Records a count, and returns it with the objects that are under way.
     pub(super) fn count(&self, objects: u64) -> u64 {
         *self.count.lock() = Some((objects, Instant::now()));
-        self.denied_recounts.store(0, Ordering::Relaxed);
+        *self.denied_since.lock() = None;
         let pending = self.pending.load(Ordering::Relaxed);
         self.uncounted.store(pending, Ordering::Relaxed);
         objects + pending
@@ -198,12 +199,13 @@ impl ObjectBudget {
     /// Records a count that is good enough to show, but not to decide about a write.
     pub(super) fn estimate(&self, objects: u64) {
         *self.count.lock() = Instant::now().checked_sub(COUNT_AGE_MAX).map(|not_fresh| (objects, not_fresh));
+        *self.denied_since.lock() = None;
     }
 
     /// Records a recount that has failed. The last count stays until the next attempt. A gateway that may not count
     /// forgets it in the end, because its alert would never end.
     pub(super) fn record_failed_recount(&self, is_denied: bool) {
-        if is_denied && self.denied_recounts.fetch_add(1, Ordering::Relaxed) >= DENIED_RECOUNTS_MAX {
+        if is_denied && self.denied_since.lock().get_or_insert_with(Instant::now).elapsed() >= DENIED_MAX {
             *self.count.lock() = None;
         } else if let Some((_, at)) = &mut *self.count.lock() {
             *at = Instant::now().checked_sub(COUNT_AGE_MAX).map_or(*at, |not_fresh| not_fresh.max(*at));
