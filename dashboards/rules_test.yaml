@@ -238,7 +238,7 @@ tests:
       - series: 'forebay_mirror_lag_seconds{instance="g3", job="forebay"}'
         values: '0 0 0 0 20 0'
       - series: 'forebay_mirror_lag_seconds{instance="g4", job="forebay"}'
-        values: '0 0 30 90 0 0'
+        values: '0 30 90 0 0 0'
     alert_rule_test:
       - eval_time: 30s
         alertname: ForebayMirrorStale

@@ -180,7 +180,6 @@ async fn a_count_that_the_gateway_may_not_renew_is_shown_for_ten_minutes() {
     let etcd = FakeEtcd::new();
     etcd.enable_auth(&[("writer", &[KeyRange::all()])]);
     let setup = Setup::start(etcd, with_quota("objects: 1", "Enforce", None));
-    setup.gateway.admission().register(&setup.registry).unwrap();
     let put = pb::PutRequest { key: "/q/a".into(), ..Default::default() };
     assert_eq!(setup.call("KV/Put", put.encode_to_vec(), Some("writer")).await.status(), (0, String::new()));
     for (minutes, used) in [(9, 1.0), (3, 0.0)] {
