@@ -183,7 +183,7 @@ impl MirrorMetrics {
             )?,
             private_watches: gauge(
                 "forebay_mirror_private_watches",
-                "Watches open at the upstream that serve a single watcher: catch-ups, and those of keys outside the mirror.",
+                "Upstream watches for a single watcher: catch-ups, and those of keys outside the mirror.",
             )?,
             catch_ups: counter(
                 "forebay_mirror_catch_ups_total",
