@@ -164,7 +164,7 @@ groups:
         # The lag starts at 0 again whenever the mirror reaches an earlier target, or is listed again.
         expr: |-
           forebay_mirror_lag_seconds > 5
-            or (max_over_time(forebay_mirror_lag_seconds[2m]) > 5 and avg_over_time(forebay_mirror_lag_seconds[5m]) > 5)
+            or max_over_time(forebay_mirror_lag_seconds[2m]) > 5 and avg_over_time(forebay_mirror_lag_seconds[5m]) > 5
         for: 1m
         labels: {severity: warning}
         annotations:
