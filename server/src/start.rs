@@ -411,15 +411,16 @@ fn repair_members(
     let Some((base, entries)) = log.entries()? else { return Ok(Vec::new()) };
     let from_log =
         history::members(base.as_ref(), entries, state.applied.index, &state.membership, config.max_learners);
-    // In a newer file the members are right, so the log may only confirm them.
-    let stored = state.membership.conf_state();
-    if from_log.is_none() && !may_be_stale {
-        // The snapshots of etcd 3.7 list no members. It takes the voters from the db file, too.
-        state.applied.conf_state = Some(stored);
-        return Ok(Vec::new());
+    if may_be_stale {
+        return Ok(from_log.map_or_else(Vec::new, |from_log| history::repair(state, &from_log)));
     }
-    let from_log = from_log.filter(|from_log| may_be_stale || from_log.conf_state() == stored);
-    Ok(from_log.map_or_else(Vec::new, |from_log| history::repair(state, &from_log)))
+    // In a newer file the members are right, so the log may only confirm them. The snapshots of etcd 3.7 list no
+    // members. It takes the voters from the db file, too.
+    let stored = state.membership.conf_state();
+    if from_log.is_none_or(|from_log| from_log.conf_state() == stored) {
+        state.applied.conf_state = Some(stored);
+    }
+    Ok(Vec::new())
 }
 
 /// Returns true if two conf states have the same voters and the same learners.

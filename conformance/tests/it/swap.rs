@@ -14,8 +14,9 @@ use forebay_conformance::{
 };
 use forebay_proto::etcdserverpb::{
     AuthRoleAddRequest, AuthUserAddRequest, CompactionRequest, DowngradeRequest, HashRequest, MemberAddRequest,
-    MemberListRequest, PutRequest, StatusRequest, auth_client::AuthClient, cluster_client::ClusterClient,
-    downgrade_request::DowngradeAction, kv_client::KvClient, maintenance_client::MaintenanceClient,
+    MemberListRequest, MemberUpdateRequest, PutRequest, StatusRequest, auth_client::AuthClient,
+    cluster_client::ClusterClient, downgrade_request::DowngradeAction, kv_client::KvClient,
+    maintenance_client::MaintenanceClient,
 };
 
 use crate::{
@@ -34,6 +35,7 @@ tests! {
     Light a_directory_that_four_releases_wrote_and_one_downgraded_moves_here_and_back;
     Light etcd_3_6_goes_on_after_the_server_has_downgraded;
     Light a_member_that_etcd_3_4_refused_to_add_gets_no_vote;
+    Light a_member_that_moved_under_etcd_3_5_1_keeps_its_new_urls;
     Light random_histories_of_etcd_3_4_23 = histories(Release::V3_4, 121);
     Medium a_loaded_cluster_of_etcd_3_4_23_moves_here_and_back = moves_under_load(Release::V3_4);
     Light random_histories_of_etcd_3_5_1 = histories(Release::V3_5, 1);
@@ -220,6 +222,26 @@ async fn a_member_that_etcd_3_4_refused_to_add_gets_no_vote() -> anyhow::Result<
             storage_becomes(&target, "3.7.0").await?;
             KvClient::new(session::connect(&target).await?).put(put.clone()).await.context(start)?;
         }
+        Ok(())
+    })
+    .await
+}
+
+async fn a_member_that_moved_under_etcd_3_5_1_keeps_its_new_urls() -> anyhow::Result<()> {
+    within(async {
+        let etcd = TargetKind::Etcd(Release::V3_5);
+        require(&[etcd, TargetKind::Server])?;
+        let mut target = Target::start(etcd, &[]).await?;
+        let mut cluster = ClusterClient::new(session::connect(&target).await?);
+        let id = cluster.member_list(MemberListRequest::default()).await?.into_inner().members[0].id;
+        let moved = vec!["http://127.0.0.1:1".to_owned()];
+        cluster.member_update(MemberUpdateRequest { id, peer_ur_ls: moved.clone() }).await?;
+        write(&target, "after the move").await?;
+        target.stop().await?;
+        target.restart_as(TargetKind::Server, &[]).await?;
+        let mut cluster = ClusterClient::new(session::connect(&target).await?);
+        let listed = cluster.member_list(MemberListRequest::default()).await?.into_inner().members;
+        assert_eq!(listed[0].peer_ur_ls, moved);
         Ok(())
     })
     .await

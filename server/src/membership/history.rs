@@ -6,11 +6,12 @@
 //! | Error in the db file | Written by |
 //! |---|---|
 //! | a promoted learner is still a learner | etcd before 3.5.20 |
+//! | a member has its former peer URLs, name or client URLs | etcd 3.5.1, which never updates a stored member |
 //! | it lists the members of the cluster of a backup | a restore by etcdctl 3.4, then an etcd before 3.5.26 |
 //! | members have no client URLs | etcd 3.5.1, for members that existed before it joined |
 //! | a member is removed by an entry after the file's index | etcd 3.4, which saves that index only with keys |
 //!
-//! Later patch releases of 3.5 repair the first two errors. This module repairs all of them, when a member starts with
+//! Later patch releases of 3.5 repair promotions and restores. This module repairs all of them, when a member starts with
 //! such a file and when it receives one from its leader.
 
 use bytes::Bytes;
@@ -137,13 +138,10 @@ pub(crate) fn repair(state: &mut StoredState, from_log: &Membership) -> Vec<Back
     ops
 }
 
-/// Returns the stored member, corrected by the log.
+/// Returns the member in the log. It keeps its stored name and client URLs if the log has none.
 fn merged(stored: &MemberRecord, from_log: &MemberRecord) -> MemberRecord {
-    let mut merged = MemberRecord { is_learner: from_log.is_learner, ..stored.clone() };
-    if merged.client_urls.is_empty() && !from_log.client_urls.is_empty() {
-        (merged.name, merged.client_urls) = (from_log.name.clone(), from_log.client_urls.clone());
-    }
-    merged
+    let published = if from_log.client_urls.is_empty() { stored } else { from_log };
+    MemberRecord { name: published.name.clone(), client_urls: published.client_urls.clone(), ..from_log.clone() }
 }
 
 #[cfg(test)]
@@ -235,6 +233,9 @@ mod tests {
         assert_eq!(state.membership.members, from_log.members);
         assert_eq!(state.applied.conf_state.as_ref().unwrap().voters, [1, 2]);
         assert!(repair(&mut state, &from_log).is_empty(), "once is enough");
+        state.membership.members[0] = MemberRecord { id: 1, ..member(9, false) };
+        assert_eq!(repair(&mut state, &from_log).len(), 1, "the member has moved");
+        assert_eq!(state.membership.members, from_log.members);
         state.membership.cluster_version = Some("3.6.0".into());
         assert!(!may_have_stale_members(&state));
     }

@@ -229,7 +229,7 @@ impl Link {
                     true
                 }
                 Err(error) => {
-                    tracing::warn!(remote_peer_id = label, %error, "failed to send database snapshot");
+                    tracing::warn!(remote_peer_id = label, %url, %error, "failed to send database snapshot");
                     link.network.metrics.snapshots_sent_failures.with_label_values(&[&label]).inc();
                     link.try_next_url(&url);
                     let is_refused = matches!(error, ClientError::Status(..));
