@@ -209,7 +209,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: Keys and leases use most of a member's memory.
+          summary: Keys, leases and watchers use most of a member's memory.
           description: '{{ $labels.instance }} will refuse new data if they keep growing.'
           runbook_url: https://github.com/forebay/forebay/blob/main/dashboards/RUNBOOKS.md#forebaymembermemorylow
       - alert: ForebayMemberMemoryFull

@@ -336,7 +336,7 @@ tests:
         exp_alerts:
           - exp_labels: {instance: m1, job: etcd, severity: warning}
             exp_annotations:
-              summary: Keys and leases use most of a member's memory.
+              summary: Keys, leases and watchers use most of a member's memory.
               description: m1 will refuse new data if they keep growing.
               runbook_url: https://github.com/forebay/forebay/blob/main/dashboards/RUNBOOKS.md#forebaymembermemorylow
       - eval_time: 15m

@@ -110,7 +110,7 @@ pub(super) fn examine(facts: &Facts) -> Vec<Finding> {
     let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
     findings.extend(certificates::expiry(facts, now.as_secs().cast_signed()));
     findings.push(backups(facts));
-    findings.push(policy(facts));
+    findings.extend(policy(facts));
     findings.extend(quotas(facts));
     findings
 }

@@ -376,7 +376,7 @@ async fn keys_beyond_the_memory_limit_and_a_limit_below_the_keys_are_refused() -
         };
         assert_eq!(refusal.message(), Error::NoSpace.message());
         assert!(target.anonymous_memory()? <= 200 << 20);
-        assert!(target.logs().contains("keys use most of the memory"), "a warning comes first: {}", target.logs());
+        assert!(target.logs().contains("use most of the memory"), "a warning comes first: {}", target.logs());
         examine(&[&format!("--endpoints={}", target.url())])?.expect("memory", "FAIL", "new data is refused")?;
         // Kubernetes must write this key before it compacts.
         let write = async |key: &'static str| {

@@ -15,6 +15,7 @@
 mod allocator;
 mod compaction_claim;
 mod deletes;
+mod pressure;
 mod reclaimer;
 mod system;
 
@@ -41,7 +42,8 @@ use parking_lot::Mutex;
 pub use self::allocator::AllocatorControl;
 use self::{
     deletes::DeleteBudget,
-    reclaimer::{KEYS_FULL_PERCENT, KEYS_HIGH_PERCENT, Reclaimer},
+    pressure::{KEYS_FULL_PERCENT, KEYS_HIGH_PERCENT, MemoryPressure},
+    reclaimer::Reclaimer,
 };
 use crate::{
     backend::{Backend, load::LoadedValues},
@@ -76,18 +78,6 @@ pub(crate) const KEPT_VALUES: KeptValues = KeptValues { shorter_than: COLD_LEN_M
 /// The memory limit in bytes: the configured one, or else 80 % of what the container or machine has. 0 is no limit.
 pub fn effective_limit(configured: Option<u64>) -> u64 {
     configured.unwrap_or_else(|| system::available() / 10 * 8)
-}
-
-/// How much memory is left when all values that may be evicted are evicted.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[repr(u8)]
-enum MemoryPressure {
-    /// Enough.
-    Low = 0,
-    /// Keys use most of the memory.
-    High = 1,
-    /// None: new data is refused.
-    Full = 2,
 }
 
 /// The memory limit of a member, and its state.
@@ -295,18 +285,18 @@ impl MemoryLimit {
         }
         let limit = self.limit;
         match pressure {
-            MemoryPressure::Low => tracing::info!(keys, limit, "enough memory is free; new data is accepted again"),
+            MemoryPressure::Low => tracing::info!(keys, limit, "enough memory is free again; new data is accepted"),
             MemoryPressure::High => tracing::warn!(
                 keys,
                 limit,
-                "keys use most of the memory; delete and compact keys, revoke unused leases, or raise --memory-limit, \
-                 before new data is refused"
+                "keys, leases and watchers use most of the memory; delete and compact keys, revoke unused leases, \
+                 close watchers, or raise --memory-limit, before new data is refused"
             ),
             MemoryPressure::Full if keys < self.part(KEYS_FULL_PERCENT) => tracing::error!(
                 keys,
                 limit,
-                "the process stays near its memory limit, and keys alone do not explain it; new data is refused until \
-                 watchers, connections or keys are fewer, or --memory-limit is raised"
+                "the process stays near its memory limit; new data is refused until keys, leases, watchers or \
+                 connections are fewer, or --memory-limit is raised"
             ),
             MemoryPressure::Full => tracing::error!(
                 keys,

@@ -76,7 +76,7 @@ impl MemberCollector {
             }),
             (
                 "forebay_server_memory_pressure",
-                "1 if keys use most of the memory limit, 2 if new data is refused, else 0.",
+                "1 if keys, leases and watchers use most of the memory limit, 2 if new data is refused, else 0.",
                 |member| member.0.memory.pressure().into(),
             ),
         ];

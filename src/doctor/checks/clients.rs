@@ -165,17 +165,19 @@ pub(super) fn load(facts: &Facts) -> Finding {
 }
 
 /// Checks the given policy file, and the policies that the endpoints use.
-pub(super) fn policy(facts: &Facts) -> Finding {
+pub(super) fn policy(facts: &Facts) -> Vec<Finding> {
+    let stale = stale_policy(facts);
     let Some((path, problems, status)) = &facts.policy else {
-        return stale_policy(facts).unwrap_or_else(|| active_policy(facts));
+        return vec![stale.unwrap_or_else(|| active_policy(facts))];
     };
     let path = path.display().to_string();
     let check = format!("forebay policy check {}", shell(&path));
-    match (status, problems) {
-        (0, 0) => stale_policy(facts).unwrap_or_else(|| pass("policy", format!("{path} is good"))),
+    let file = match (status, problems) {
+        (0, 0) => return vec![stale.unwrap_or_else(|| pass("policy", format!("{path} is good")))],
         (0, warnings) => warn("policy", format!("{path} has {warnings} warnings"), check),
         _ => fail("policy", format!("{path} has {problems} errors"), check),
-    }
+    };
+    [file].into_iter().chain(stale).collect()
 }
 
 fn stale_policy(facts: &Facts) -> Option<Finding> {

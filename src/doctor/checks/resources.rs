@@ -137,13 +137,6 @@ pub(super) fn space(facts: &Facts) -> Finding {
         let evidence = "alarm NOSPACE: all writes but deletes are refused (database space exceeded)";
         return fail("space", format!("{evidence}{about_learners}"), next);
     }
-    let quota = |endpoint: &Endpoint, status: &Status| {
-        let reported = endpoint.page.as_ref().and_then(|page| page.sum("etcd_server_quota_backend_bytes"));
-        // A negative quota switches it off.
-        let is_on = reported.is_none_or(|quota| quota >= 0.0);
-        let reported = reported.filter(|quota| *quota > 0.0).map(|quota| quota as u64);
-        is_on.then(|| status.quota.or(reported).unwrap_or(2 << 30))
-    };
     let permille = |endpoint, status: &Status| quota(endpoint, status).map_or(0, |quota| status.db_size * 1000 / quota);
     // A gateway passes on the size of a member, but not the quota of etcd 3.5 and older.
     let is_member = |endpoint: &Endpoint| endpoint.upstream().is_empty();
@@ -185,6 +178,15 @@ pub(super) fn space(facts: &Facts) -> Finding {
     }
 }
 
+/// Returns the space quota of a member in bytes, or `None` if it has none.
+fn quota(endpoint: &Endpoint, status: &Status) -> Option<u64> {
+    let reported = endpoint.page.as_ref().and_then(|page| page.sum("etcd_server_quota_backend_bytes"));
+    // A negative quota switches it off.
+    let is_on = reported.is_none_or(|quota| quota >= 0.0);
+    let reported = reported.filter(|quota| *quota > 0.0).map(|quota| quota as u64);
+    is_on.then(|| status.quota.or(reported).unwrap_or(2 << 30))
+}
+
 /// Checks the memory limits of members, and the values that they read from disk.
 pub(super) fn memory(facts: &Facts) -> Option<Finding> {
     let limited = facts.endpoints.iter().filter_map(|endpoint| {
@@ -196,23 +198,33 @@ pub(super) fn memory(facts: &Facts) -> Option<Finding> {
     });
     let highest = limited.clone().map(|(_, _, limit, _)| limit).fold(0.0, f64::max);
     let (failures, pressure, limit, endpoint) =
-        limited.max_by(|a, b| (a.0, a.1).partial_cmp(&(b.0, b.1)).expect("no NaN"))?;
+        limited.max_by(|a, b| (a.0, a.1, -a.2).partial_cmp(&(b.0, b.1, -b.2)).expect("no NaN"))?;
     // The default limits of equal machines differ a little.
     let is_smaller = limit < highest * 0.9;
+    // Small keys need up to three times their size in the db file, if they must stay below 70 % of the limit.
+    let space_quota = endpoint.status.as_ref().and_then(|status| quota(endpoint, status));
+    let may_fill_first = is_smaller && space_quota.is_none_or(|quota| quota as f64 * 3.0 > limit);
     let (url, limit) = (&endpoint.url, bytes(limit));
-    let [keys, leases, watchers] =
-        ["etcd_debugging_mvcc_keys_total", "forebay_server_leases", "etcd_debugging_mvcc_watcher_total"]
-            .map(|name| endpoint.page.as_ref().and_then(|page| page.sum(name)).unwrap_or(0.0));
+    let gauge = |name| endpoint.page.as_ref().and_then(|page| page.sum(name)).unwrap_or(0.0);
+    let (keys, leases) = (gauge("etcd_debugging_mvcc_keys_total"), gauge("forebay_server_leases"));
+    let watchers = gauge("etcd_debugging_mvcc_watcher_total");
     let revision = statuses(facts).map(|(_, status)| status.revision).max().unwrap_or(0);
+    // A lease takes about twice the memory of a small version, and a watcher three times.
+    let versions = keys.max(revision as f64 - gauge("etcd_debugging_mvcc_compact_revision"));
+    let (of_leases, of_watchers) = (2.0 * leases, 3.0 * watchers);
     let (advice, next) = if is_smaller {
         let highest = bytes(highest);
         let advice = format!("it must store what the others accept, so raise its --memory-limit to their {highest}");
         (advice, on_host(host(url), "grep MemTotal /proc/meminfo"))
-    } else if watchers > keys.max(revision as f64) {
+    } else if of_watchers > versions.max(of_leases) {
         ("watchers and connections take memory too".to_owned(), on_host(host(url), "ss -tn state established"))
+    } else if of_leases > versions {
+        let advice = "stop the client that grants the leases, and revoke them or let them expire";
+        (advice.to_owned(), facts.access.ctl(url, "lease list") + " | head")
     } else {
-        let compact = ctl_at_voters(facts, &format!("compact --physical {revision} {PATIENT}"));
-        ("a compaction frees only deleted keys and old versions".to_owned(), compact)
+        let advice = "a compaction frees only deleted keys and old versions. If that is not enough, delete a tenth of \
+                      the keys at a time, or raise --memory-limit";
+        (advice.to_owned(), ctl_at_voters(facts, &format!("compact --physical {revision} {PATIENT}")))
     };
     let content = format!("It has {keys:.0} keys, {leases:.0} leases and {watchers:.0} watchers; {advice}");
     Some(if failures > 0.0 {
@@ -224,7 +236,9 @@ pub(super) fn memory(facts: &Facts) -> Option<Finding> {
     } else if pressure >= 2.0 {
         fail("memory", format!("{url} has used up its {limit}, so new data is refused. {content}"), next)
     } else if pressure >= 1.0 {
-        warn("memory", format!("keys and leases use most of the {limit} that {url} may use. {content}"), next)
+        warn("memory", format!("{url} uses most of its {limit} for what it cannot evict. {content}"), next)
+    } else if may_fill_first {
+        warn("memory", format!("{url} may use only {limit}; {advice}"), next)
     } else {
         pass("memory", format!("keys fit into the {limit} that {url} may use"))
     })

@@ -130,19 +130,28 @@ fn a_member_without_memory_or_with_unreadable_values_is_found() {
     };
     assert_eq!([page(0, 0), page(1, 0), page(2, 0)], [CheckStatus::Pass, CheckStatus::Warn, CheckStatus::Fail]);
     assert_eq!(page(0, 3), CheckStatus::Fail);
-    let unequal = found("memory", |facts| {
-        for (endpoint, (limit, pressure)) in facts.endpoints.iter_mut().zip([(4096, 0), (1024, 2)]) {
-            let page =
-                format!("forebay_server_memory_limit_bytes {limit}\nforebay_server_memory_pressure {pressure}\n");
-            endpoint.page = Some(MetricsPage::parse(&page));
-        }
-    });
-    let watched = found("memory", |facts| {
-        let page = "forebay_server_memory_limit_bytes 1024\nforebay_server_memory_pressure 2\n\
-                    etcd_debugging_mvcc_watcher_total 170000\n";
-        facts.endpoints[0].page = Some(MetricsPage::parse(page));
-    });
-    assert!(!watched.next.expect("a command").contains("compact"));
+    let with_limits = |members: [(u64, u8); 2]| {
+        found("memory", |facts| {
+            for (endpoint, (limit, pressure)) in facts.endpoints.iter_mut().zip(members) {
+                let page =
+                    format!("forebay_server_memory_limit_bytes {limit}\nforebay_server_memory_pressure {pressure}\n");
+                endpoint.page = Some(MetricsPage::parse(&page));
+            }
+        })
+    };
+    assert_eq!(with_limits([(1 << 30, 0), (2 << 30, 0)]).verdict, CheckStatus::Warn);
+    assert_eq!(with_limits([(8 << 30, 0), (16 << 30, 0)]).verdict, CheckStatus::Pass, "the quota is reached first");
+    let next_with = |keys: u32, leases: u32, watchers: u32| {
+        let page = format!(
+            "forebay_server_memory_limit_bytes 1024\nforebay_server_memory_pressure 2\nforebay_server_leases {leases}\n\
+             etcd_debugging_mvcc_keys_total {keys}\netcd_debugging_mvcc_watcher_total {watchers}\n"
+        );
+        found("memory", |facts| facts.endpoints[0].page = Some(MetricsPage::parse(&page))).next.expect("a command")
+    };
+    assert!(next_with(300_000, 0, 131_000).contains("ss -tn"));
+    assert!(next_with(1, 435_000, 0).contains("lease list"));
+    assert!(next_with(500_000, 1_000, 1_000).contains("compact"));
+    let unequal = with_limits([(4096, 0), (1024, 2)]);
     assert!(unequal.evidence.ends_with("raise its --memory-limit to their 4.0KiB"), "{unequal:?}");
 }
 
@@ -573,6 +582,10 @@ fn logs_backups_and_policies_are_judged() {
         stale(facts);
     };
     assert_eq!(verdict("policy", with_good_file), CheckStatus::Warn);
+    let mut facts = healthy_cluster();
+    policy(2, 0)(&mut facts);
+    stale(&mut facts);
+    assert!(examine(&facts).iter().any(|finding| finding.evidence.contains("still uses an older policy")));
     let active = json!({"name": "a", "rules": [{"mode": "Shadow"}, {"mode": "Enforce"}]});
     let evidence = found("policy", |facts| facts.endpoints[0].policy = Some(active)).evidence;
     assert!(evidence.contains("2 rules, 1 in Shadow mode"), "{evidence}");

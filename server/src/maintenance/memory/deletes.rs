@@ -8,7 +8,7 @@ use std::{
 use forebay_keyspace::Reader;
 use tonic::Status;
 
-use super::{EVICT_PERCENT, MemoryLimit, reclaimer::KEYS_HIGH_PERCENT};
+use super::{EVICT_PERCENT, MemoryLimit, pressure::KEYS_HIGH_PERCENT};
 
 /// The part of the limit that the tombstones of one delete may always take, because deleting is how to free memory.
 const DELETE_PERCENT: u64 = 20;

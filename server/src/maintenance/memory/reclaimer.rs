@@ -16,15 +16,15 @@ use forebay_keyspace::{
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
-use super::{AllocatorControl, EVICT_PERCENT, KEPT_VALUES, MemoryLimit, MemoryPressure, THROTTLE_PERCENT};
+use super::{
+    AllocatorControl, EVICT_PERCENT, KEPT_VALUES, MemoryLimit, THROTTLE_PERCENT,
+    pressure::{KEYS_HIGH_PERCENT, MemoryUsage, PressureTracker},
+};
 use crate::{backend::Backend, lease::Lessor};
 
 /// An eviction aims at this part of the limit, in percent. With a higher value, evictions are more frequent, and each
 /// visits all values in memory.
 const TARGET_PERCENT: u64 = 70;
-/// The parts of the limit that keys may take before the member warns, and before it refuses new data.
-pub(super) const KEYS_HIGH_PERCENT: u64 = 55;
-pub(super) const KEYS_FULL_PERCENT: u64 = 70;
 /// Values are packed without rounding if the keyspace takes at most this many bytes, and this part of the limit. In a
 /// larger one, the fixed memory of the process hardly counts. Nearer to the limit, evictions would leave gaps between
 /// packed values, which new values cannot fill.
@@ -34,10 +34,6 @@ const PACK_PERCENT: u64 = 25;
 const INTERVAL: Duration = Duration::from_secs(1);
 /// The shortest pause after an eviction that found little, so that more values reach the db file.
 const PAUSE_MIN: Duration = Duration::from_millis(20);
-/// Memory also counts as full if the process stays at this part of the limit for this long, because watchers and
-/// connections take memory too.
-const FULL_PERCENT: u64 = 93;
-const SHORTAGE_MAX: Duration = Duration::from_secs(10);
 /// Free memory is returned for this long after a compaction, because shrinking the db file needs buffers again.
 const RELEASE_FOR: Duration = Duration::from_secs(10);
 /// The part of the limit that keys must have given up before it is worth moving all others.
@@ -65,8 +61,7 @@ pub(super) struct Reclaimer {
     keys_peak: u64,
     /// The stripes that an evacuation has still to visit, modulo [`STRIPES`].
     unmoved: Range<usize>,
-    /// The beginning of the time at [`FULL_PERCENT`] or above.
-    short_since: Option<Instant>,
+    pressure: PressureTracker,
 }
 
 impl Reclaimer {
@@ -93,7 +88,7 @@ impl Reclaimer {
             used_then: 0,
             keys_peak: 0,
             unmoved: 0..0,
-            short_since: None,
+            pressure: PressureTracker::default(),
         }
     }
 
@@ -116,8 +111,6 @@ impl Reclaimer {
     /// `stored` is the last revision that the db file has.
     fn step(&mut self, used: u64, stored: i64) {
         let is_short = used >= self.limit.part(THROTTLE_PERCENT);
-        let is_nearly_full = used >= self.limit.part(FULL_PERCENT);
-        self.short_since = is_nearly_full.then(|| self.short_since.unwrap_or_else(Instant::now));
         // An eviction may free only parts of pages. New values fill those gaps before the process grows again.
         self.used_then = self.used_then.min(used);
         let growth = used - self.used_then;
@@ -136,12 +129,7 @@ impl Reclaimer {
         let values = if used >= self.limit.part(KEYS_HIGH_PERCENT) { self.evictor.memory().values } else { 0 };
         self.limit.values.store(values, Ordering::Relaxed);
         self.limit.leases.store(leases.table, Ordering::Relaxed);
-        let is_stuck = self.short_since.is_some_and(|since| since.elapsed() >= SHORTAGE_MAX);
-        let pressure = match keys {
-            _ if is_stuck || keys >= self.limit.part(KEYS_FULL_PERCENT) => MemoryPressure::Full,
-            _ if keys >= self.limit.part(KEYS_HIGH_PERCENT) => MemoryPressure::High,
-            _ => MemoryPressure::Low,
-        };
+        let pressure = self.pressure.update(&self.limit, &MemoryUsage { used, keys, values }, Instant::now());
         self.limit.set_pressure(pressure, keys);
     }
 
