@@ -478,8 +478,9 @@ impl BackendWriter {
     }
 
     fn write(&self, ops: &[BackendOp], index: u64, term: u64) -> Result<(), db::Error> {
-        let start = Instant::now();
         let mut txn = self.db.begin_write()?;
+        // The wait for a defragmentation is left out, as in etcd. Alerts would take it for a slow disk.
+        let start = Instant::now();
         ops::write(&mut txn, ops, index, term)?;
         let spilled = start.elapsed();
         txn.commit()?;
@@ -493,20 +494,39 @@ impl BackendWriter {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::mpsc;
+    use std::{sync::mpsc, thread};
 
     use forebay_proto::leasepb::Lease;
 
     use super::*;
 
-    #[test]
-    fn a_snapshot_waits_for_no_commit_and_has_exactly_the_changes_before_it() {
-        let dir = tempfile::tempdir().unwrap();
-        let db = Db::open(dir.path().join("db"), db::Options::default()).unwrap();
+    fn backend_in(dir: &std::path::Path) -> Backend {
+        let db = Db::open(dir.join("db"), db::Options { sync: false, ..db::Options::default() }).unwrap();
         let mut txn = db.begin_write().unwrap();
         schema::create(&mut txn).and_then(|()| txn.commit()).unwrap();
         let interval = CommitInterval { interval: IDLE, limit: 100, bytes_max: usize::MAX };
-        let backend = Backend::new(db, 0, 0, interval, BackendMetrics::register(&Default::default()).unwrap(), drop);
+        Backend::new(db, 0, 0, interval, BackendMetrics::register(&Default::default()).unwrap(), drop)
+    }
+
+    #[test]
+    fn the_wait_for_another_writer_is_not_part_of_the_commit_duration() {
+        const WAIT: Duration = Duration::from_secs(1);
+        let dir = tempfile::tempdir().unwrap();
+        let backend = backend_in(dir.path());
+        thread::scope(|scope| {
+            let _other_writer = backend.db().begin_write().unwrap();
+            backend.add([BackendOp::Put(schema::lease(&Lease::default()))], 1, 1);
+            scope.spawn(|| backend.flush().unwrap());
+            thread::sleep(WAIT);
+        });
+        let commits = &backend.shared.metrics.commit_seconds;
+        assert!(commits.get_sample_count() > 0 && commits.get_sample_sum() < WAIT.as_secs_f64() / 2.0);
+    }
+
+    #[test]
+    fn a_snapshot_waits_for_no_commit_and_has_exactly_the_changes_before_it() {
+        let dir = tempfile::tempdir().unwrap();
+        let backend = backend_in(dir.path());
         let grant =
             |id: i64| backend.add([BackendOp::Put(schema::lease(&Lease { id, ..Default::default() }))], id as u64, 1);
         let content = |db: &Db| {
