@@ -65,8 +65,13 @@ pub(crate) async fn update(member: &Member) {
     let Some(version) = decide(current, lowest_release(&reports), member.downgrade_target()) else { return };
     // One member's hold is enough, so that it lasts under every Forebay leader.
     let is_held = reports.iter().any(|report| report.holds_version);
-    if is_held && current.is_some_and(|current| is_set(current) && current < version) {
-        return;
+    match current.filter(|current| is_set(*current)) {
+        Some(current) if is_held && current < version => return,
+        None if is_held && version == Version::server().minor() => tracing::warn!(
+            cluster_version = %version,
+            "--hold-cluster-version cannot keep a new cluster open for older etcd releases; create it with such an etcd"
+        ),
+        _ => {}
     }
     set(member, version).await;
 }

@@ -93,8 +93,9 @@ pub enum StartError {
     Unfinished(PathBuf),
     /// The data directory has a newer log than `--wal-dir`. A restore without that flag leaves this.
     #[error(
-        "{unused} has a newer log than --wal-dir {log}. If a restore or heal wrote it, move the old log away, and the \
-         new one to its place. Otherwise, move {unused} away"
+        "{unused} has a newer log than --wal-dir {log}, by the times of the files. If a restore or heal wrote it, \
+         move the old log away, and the new one to its place. Otherwise, as after a copy of the data directory, \
+         move {unused} away"
     )]
     NewerLog {
         /// The configured directory of the log.
