@@ -112,7 +112,7 @@ pub async fn up(config: ServerConfig) -> anyhow::Result<RoleExit> {
         let running = gateway.clone();
         tokio::spawn(async move { running.run(file).await });
         ports.open_to_clients();
-        announce::ready(&config.listen_client_urls);
+        announce::ready(&ports.client_urls);
         announce::print_greeting(&config);
     })
     .await;
@@ -159,8 +159,8 @@ pub async fn server(config: ServerConfig) -> anyhow::Result<RoleExit> {
             tokio::spawn(syncing_quotas);
         }
         ports.open_to_clients();
-        announce::ready(&config.listen_client_urls);
-        announce::member_ready(&config.listen_client_urls);
+        announce::ready(&ports.client_urls);
+        announce::member_ready(&ports.client_urls);
     })
     .await;
     notify_end(&ended);
@@ -243,7 +243,7 @@ pub async fn gateway(config: GatewayConfig) -> anyhow::Result<RoleExit> {
     };
     let mut ports = serve(bound, tls, served, probes, &registry, settings::gateway_http(&config), &limits)?;
     ports.open_to_clients();
-    announce::ready(&config.listen_client_urls);
+    announce::ready(&ports.client_urls);
     if config.serves_as_proxy {
         announce::proxy_ready(&config);
     }

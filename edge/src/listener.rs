@@ -76,7 +76,27 @@ impl From<TcpListener> for Listener {
     }
 }
 
+/// Removes the file of a Unix socket, as etcd does. Scripts take the file as a sign that the server runs.
+impl Drop for Listener {
+    fn drop(&mut self) {
+        if let Listener::Unix(listener) = self
+            && let Ok(address) = listener.local_addr()
+            && let Some(path) = address.as_pathname()
+        {
+            let _ = std::fs::remove_file(path);
+        }
+    }
+}
+
 impl Listener {
+    /// Returns the bound address of a TCP socket.
+    pub fn tcp_address(&self) -> Option<SocketAddr> {
+        match self {
+            Listener::Tcp(listener) => listener.local_addr().ok(),
+            Listener::Unix(_) => None,
+        }
+    }
+
     /// Closes every connection at once, until the future is dropped. A bound socket that is not served yet would make
     /// its clients wait for their timeouts.
     pub async fn close_connections(&self) {

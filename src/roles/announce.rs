@@ -21,7 +21,7 @@ pub(super) fn ready(urls: &[Url]) {
 pub(super) fn member_ready(urls: &[Url]) {
     for url in urls {
         let how = if url.is_tls() { "securely" } else { "insecurely; this is strongly discouraged!" };
-        tracing::info!(address = url.as_str(), "serving client traffic {how}");
+        tracing::info!(address = without_scheme(url), "serving client traffic {how}");
     }
     tracing::info!(service = "", status = "SERVING", "grpc service status changed");
 }
@@ -32,11 +32,15 @@ pub(super) fn proxy_ready(config: &GatewayConfig) {
         tracing::info!(address = url.as_str(), "gRPC proxy listening for metrics");
     }
     for url in &config.listen_client_urls {
-        let address = url.as_str().split_once("://").map_or(url.as_str(), |(_, address)| address);
+        let address = without_scheme(url);
         tracing::info!(address, "listening for gRPC proxy client requests");
         tracing::info!(address, "started gRPC proxy");
     }
     tracing::info!(endpoints = ?config.endpoints, "ready to proxy client requests");
+}
+
+fn without_scheme(url: &Url) -> &str {
+    url.as_str().split_once("://").map_or(url.as_str(), |(_, address)| address)
 }
 
 /// Prints commands for a first try, unless stdout is the log, which programs parse.

@@ -1,7 +1,7 @@
 //! The ports of a role. They are bound before any file is opened, so that a port in use is reported first. All of them
 //! are closed together.
 
-use std::{collections::HashSet, time::Duration};
+use std::{collections::HashSet, net::SocketAddr, time::Duration};
 
 use axum::{Router, middleware::from_fn_with_state, routing::any_service};
 use forebay_edge::{
@@ -42,7 +42,8 @@ pub(super) struct BoundPorts(Vec<BoundPort>);
 struct BoundPort {
     listener: Listener,
     serves: PortProtocols,
-    is_tls: bool,
+    /// The URL with the address that was bound. For port 0, the system has chosen a port.
+    url: Url,
 }
 
 impl BoundPorts {
@@ -62,7 +63,10 @@ impl BoundPorts {
         raise_open_files();
         let mut bound = Vec::new();
         for (url, serves) in in_binding_order(all) {
-            bound.push(BoundPort { listener: bind(url, shares_ports).await?, serves, is_tls: url.is_tls() });
+            let listener = bind(url, shares_ports).await?;
+            let with_address = |address: SocketAddr| url.with_address(&address.ip().to_string(), address.port());
+            let url = listener.tcp_address().map_or_else(|| url.clone(), with_address);
+            bound.push(BoundPort { listener, serves, url });
         }
         Ok(BoundPorts(bound))
     }
@@ -106,6 +110,8 @@ pub(super) struct Ports {
     serving: JoinSet<()>,
     /// The tasks of the client ports, until [`Ports::open_to_clients`] starts them.
     waiting: Vec<BoxFuture<'static, ()>>,
+    /// The bound URLs of the ports that serve gRPC.
+    pub(super) client_urls: Vec<Url>,
 }
 
 impl Ports {
@@ -119,9 +125,10 @@ impl Ports {
         grace: Duration,
     ) -> Ports {
         let drain = Drain::default();
-        let (mut serving, mut waiting) = (JoinSet::new(), Vec::new());
-        for BoundPort { listener, serves, is_tls } in bound.0 {
-            let tls = is_tls.then(|| tls.cloned().expect("invariant: a certificate was asked for every https URL"));
+        let (mut serving, mut waiting, mut client_urls) = (JoinSet::new(), Vec::new(), Vec::new());
+        for BoundPort { listener, serves, url } in bound.0 {
+            let tls =
+                url.is_tls().then(|| tls.cloned().expect("invariant: a certificate was asked for every https URL"));
             let port = Port { listener, tls };
             let service = PortService { handlers: handlers.clone(), router: handlers.router(serves), serves };
             let task = listener::serve(port, service, limits.clone(), drain.clone(), grace).boxed();
@@ -129,8 +136,9 @@ impl Ports {
                 PortProtocols::Metrics => drop(serving.spawn(task)),
                 _ => waiting.push(task),
             }
+            client_urls.extend(matches!(serves, PortProtocols::Both | PortProtocols::Grpc).then_some(url));
         }
-        Ports { drain, serving, waiting }
+        Ports { drain, serving, waiting, client_urls }
     }
 
     /// Serves the client ports too.

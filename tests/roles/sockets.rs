@@ -41,6 +41,8 @@ async fn members_reach_each_other_by_unix_sockets() {
         let got = member.ask_plain("/v3/kv/range", r#"{"key":"Zm9v"}"#).await;
         assert!(got.contains(r#""value":"YmFy""#), "{got}\n{}", member.log_text());
     }
+    members[2].end(1).await;
+    assert!(!dir.path().join("m2").exists(), "the socket's file remains");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -59,6 +61,21 @@ async fn a_server_serves_clients_on_unix_sockets() {
     let stream = Connector::new(options).unwrap().connect(stream, "127.0.0.1").await.unwrap();
     let got = exchange(stream, &request("/v3/kv/range", r#"{"key":"Zm9v"}"#)).await;
     assert!(got.contains(r#""value":"YmFy""#), "{got}");
+    server.end(1).await;
+    assert!(!socket("clear").exists() && !socket("tls").exists(), "a socket's file remains");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_log_names_the_port_that_the_system_chose() {
+    let dir = tempfile::tempdir().unwrap();
+    let flags = ["--listen-client-urls=http://localhost:0", "--log-format=json"];
+    let mut server = Role::member(dir.path(), &dir.path().join("data"), "http", &flags);
+    server.wait_for_log("serving client traffic", 60).await;
+    let log = server.log_text();
+    let line = log.lines().find(|line| line.contains("serving client traffic")).unwrap();
+    let line: serde_json::Value = serde_json::from_str(line).unwrap();
+    server.port = line["address"].as_str().unwrap().strip_prefix("127.0.0.1:").expect(&log).parse().unwrap();
+    server.wait_for_page("/health", r#""health":"true""#).await;
 }
 
 /// Starts a member with the sockets `clear.sock`, `localhost:1` and `other.sock` in `dir`. The last two use TLS, with a

@@ -68,6 +68,14 @@ fn holds_key(labels: &[String]) -> bool {
     labels.iter().any(|label| label.ends_with("PRIVATE KEY"))
 }
 
+/// Reads a key under a label that rustls skips and Go accepts, such as `ED25519 PRIVATE KEY`.
+fn key_with_unusual_label(bytes: &[u8], labels: &[String]) -> Option<PrivateKeyDer<'static>> {
+    let label = labels.iter().find(|label| label.ends_with(" PRIVATE KEY"))?;
+    let relabelled = String::from_utf8_lossy(bytes).replace(label, "PRIVATE KEY");
+    let key = PrivateKeyDer::from_pem_slice(relabelled.as_bytes()).ok()?;
+    PrivateKeyDer::try_from(key.secret_der().to_vec()).ok()
+}
+
 /// Reads a certificate with its chain and its private key.
 pub(super) fn key_pair(pair: &KeyPair, provider: &CryptoProvider) -> Result<Arc<CertifiedKey>, Error> {
     let KeyPair { certificate, key } = pair;
@@ -84,7 +92,9 @@ pub(super) fn key_pair(pair: &KeyPair, provider: &CryptoProvider) -> Result<Arc<
     let private = match PrivateKeyDer::from_pem_slice(&key_bytes) {
         Ok(private) => private,
         Err(_) if is_encrypted => return Err(Error::EncryptedKey(key.clone())),
-        Err(pem::Error::NoItemsFound) => return Err(missing(key, &key_bytes, "private key")),
+        Err(pem::Error::NoItemsFound) => {
+            key_with_unusual_label(&key_bytes, &in_key).ok_or_else(|| missing(key, &key_bytes, "private key"))?
+        }
         Err(error) => return Err(unusable(key, "the private key", error)),
     };
     // As in Go, the content tells the format, because some tools write the wrong label.

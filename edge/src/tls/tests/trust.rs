@@ -176,10 +176,12 @@ async fn name_constraints_also_hold_for_a_short_wildcard() {
 #[tokio::test]
 async fn a_key_may_have_the_label_of_another_format() {
     let ours = Authority::new("ours");
-    let pair = ours.sign("s", &CertificateSpec::server(&["localhost"]));
-    fs::write(&pair.key, fs::read_to_string(&pair.key).unwrap().replace(" PRIVATE", " EC PRIVATE")).unwrap();
-    let connector = connector(client(ServerVerification::Authorities(ours.ca()), None));
-    handshake(&acceptor(ServerOptions::new(pair)), &connector).await.unwrap();
+    for label in [" EC PRIVATE", " ED25519 PRIVATE"] {
+        let pair = ours.sign("s", &CertificateSpec::server(&["localhost"]));
+        fs::write(&pair.key, fs::read_to_string(&pair.key).unwrap().replace(" PRIVATE", label)).unwrap();
+        let connector = connector(client(ServerVerification::Authorities(ours.ca()), None));
+        handshake(&acceptor(ServerOptions::new(pair)), &connector).await.expect(label);
+    }
 }
 
 #[tokio::test]
