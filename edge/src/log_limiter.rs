@@ -28,6 +28,11 @@ impl LogLimiter {
     pub fn new(per_second: NonZeroU32, burst: NonZeroU32) -> LogLimiter {
         LogLimiter::with_clock(Quota::per_second(per_second).allow_burst(burst), DefaultClock::default())
     }
+
+    /// Creates a limiter that admits one line each minute.
+    pub fn once_a_minute() -> LogLimiter {
+        LogLimiter::with_clock(Quota::per_minute(NonZeroU32::MIN), DefaultClock::default())
+    }
 }
 
 impl<C: Clock> LogLimiter<C> {

@@ -140,7 +140,16 @@ impl WindowParts {
 /// A new row replaces the lightest of this many rows. Comparing all rows would take too long in a large table.
 const CANDIDATES: usize = 16;
 /// Maximum length of a name in bytes. Names come from clients.
-pub const NAME_BYTES_MAX: usize = 128;
+const NAME_BYTES_MAX: usize = 128;
+
+/// Cuts a client's name if it is too long. A cut name ends with `*`, so it is a subject that matches the client.
+pub fn shortened_name(mut client: String) -> String {
+    if client.len() > NAME_BYTES_MAX {
+        client.truncate(client.floor_char_boundary(NAME_BYTES_MAX - 1));
+        client.push('*');
+    }
+    client
+}
 
 impl Accounting {
     /// Creates an empty table with at most `capacity` rows.
@@ -247,10 +256,8 @@ impl Accounting {
     }
 
     fn insert(&mut self, key: u64, client: ClientName<'_>, prefix: &[u8], rpc: Rpc) -> usize {
-        let mut client = client.to_string();
-        client.truncate(client.floor_char_boundary(NAME_BYTES_MAX));
         let row = AccountingRow {
-            client,
+            client: shortened_name(client.to_string()),
             prefix: prefix.to_vec(),
             rpc,
             total: RequestSums::default(),
@@ -371,6 +378,16 @@ mod tests {
             // A tenth of the requests comes from five clients, with 2,000 requests of 20,000 bytes each.
             assert!(row.total.requests > 1_800, "{row:?}");
         }
+    }
+
+    #[test]
+    fn a_cut_name_is_a_subject_that_matches_its_client() {
+        let name = format!("user={}", "é".repeat(NAME_BYTES_MAX));
+        let cut = shortened_name(name.clone());
+        assert!(cut.len() <= NAME_BYTES_MAX);
+        assert!(cut.parse::<crate::Subject>().unwrap().matches(&crate::Client::default().with(&name).unwrap()));
+        let longest = "a".repeat(NAME_BYTES_MAX);
+        assert_eq!(shortened_name(longest.clone()), longest);
     }
 
     #[test]

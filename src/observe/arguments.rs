@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
-use forebay_policies::{Client, Rpc, Subject, prefix};
+use forebay_policies::{Client, ClientName, Rpc, Subject, prefix};
 use forebay_proto::KeyRange;
 use serde_json::{Map, Value};
 
@@ -165,7 +165,8 @@ impl Arguments {
 
     /// Returns a warning if `--client` is no subject, so that only a client with exactly this name is shown.
     pub(super) fn client_warning(&self) -> Option<Problem> {
-        let error = self.client.as_ref()?.parse::<Subject>().err()?;
+        let client = self.client.as_ref().filter(|client| **client != ClientName::Unknown.to_string())?;
+        let error = client.parse::<Subject>().err()?;
         Some(Problem::new(format!("warning: --client: {error}")).hint("only a client with exactly this name is shown"))
     }
 

@@ -1,7 +1,7 @@
 //! `forebay policy explain`: builds a request from flags and explains how a policy handles it.
 
 use bytes::Bytes;
-use forebay_policies::{Client, RangeContent, Request, Rpc, explain, prefix};
+use forebay_policies::{Client, ClientName, RangeContent, Request, Rpc, explain, prefix};
 use forebay_proto::KeyRange;
 
 use super::files::read;
@@ -9,7 +9,7 @@ use crate::{
     flags::{
         Problem,
         syntax::{self, ParsedFlags},
-        table::{Flag, Slot},
+        table::{Flag, Slot, ValueSyntax},
     },
     report::{Report, idle_flag_warning},
 };
@@ -17,6 +17,7 @@ use crate::{
 /// The values of the flags.
 #[derive(Clone, Debug)]
 pub struct ExplainSettings {
+    /// The attributes of the client, such as `user=alice`.
     client: Vec<String>,
     rpc: String,
     key: String,
@@ -58,10 +59,10 @@ const KNOWN: &str = "Stored keys";
 /// The flags. Where etcdctl has the same flag, the name is the same.
 #[rustfmt::skip]
 pub fn flags() -> Vec<Flag<ExplainSettings>> {
-    use Slot::{Bool, List, Text, Uint};
+    use Slot::{Bool, Other, Text, Uint};
     let flag = Flag::<ExplainSettings>::new;
     vec![
-        flag(REQUEST, "client", List(|s| &mut s.client), "The client: CN=, user=, metadata=, agent=, listener=, ip=, separated by commas.").repeatable(),
+        flag(REQUEST, "client", Other(ValueSyntax::Text, add_attributes), "The client: CN=, user=, metadata=, agent=, listener=, ip=, separated by commas."),
         flag(REQUEST, "rpc", Text(|s| &mut s.rpc), "The method, such as Range, Put or Txn."),
         flag(REQUEST, "key", Text(|s| &mut s.key), "The key."),
         flag(REQUEST, "range-end", Text(|s| &mut s.range_end), "The end of the range."),
@@ -77,6 +78,16 @@ pub fn flags() -> Vec<Flag<ExplainSettings>> {
     ]
 }
 
+/// Adds the attributes of one `--client`. A comma is part of a name unless another attribute follows it.
+fn add_attributes(settings: &mut ExplainSettings, list: &str) -> Result<(), String> {
+    // Reports use this name for a client without attributes.
+    if list != ClientName::Unknown.to_string() {
+        let parts: Vec<&str> = list.split(',').collect();
+        settings.client.extend(parts.chunk_by(|_, next| !next.contains('=')).map(|parts| parts.join(",")));
+    }
+    Ok(())
+}
+
 /// Explains how a policy file handles a request.
 pub fn explain(path: &str, args: &[String]) -> Report {
     let mut settings = ExplainSettings::default();
@@ -87,9 +98,7 @@ pub fn explain(path: &str, args: &[String]) -> Report {
     }
     let mut problems = errors;
     problems.extend(rest.first().map(|word| Problem::new(format!("{word:?} is not a flag"))));
-    // The list is split at each comma, also at one within a name.
-    let mut attributes = settings.client.chunk_by(|_, next| !next.contains('=')).map(|parts| parts.join(","));
-    let client = attributes.try_fold(Client::default(), |client, attribute| client.with(&attribute));
+    let client = settings.client.iter().try_fold(Client::default(), |client, attribute| client.with(attribute));
     let rpc = settings.rpc.parse::<Rpc>();
     let (client, rpc) = match (client, rpc) {
         (Ok(client), Ok(rpc)) if problems.is_empty() => (client, rpc),

@@ -49,6 +49,8 @@ fn a_request_is_explained() {
     let good = file(&dir, "good.yaml", GOOD);
     let with_comma = run(&format!("explain {good} --client user=Doe,Jo,ip=10.0.0.1 --rpc Put --key /a/b"));
     assert!(with_comma.page.contains("client    user=Doe,Jo\n"), "{}", with_comma.page);
+    assert_eq!(run(&format!("explain {good} --client user=a --client root")).status, 2);
+    assert!(run(&format!("explain {good} --client unknown")).page.contains("client    unknown\n"));
     let report = run(&format!("explain {good} --client ip=10.0.0.1,user=alice --rpc Put --key /a/b --bytes=2048"));
     assert_eq!((report.status, report.problems.as_slice()), (0, [].as_slice()));
     for line in

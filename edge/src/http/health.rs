@@ -1,6 +1,9 @@
 //! The health endpoints `/health`, `/livez` and `/readyz`.
 
-use std::{collections::HashSet, sync::Arc};
+use std::{
+    collections::{HashMap, HashSet},
+    sync::Arc,
+};
 
 use ::http::StatusCode;
 use axum::{
@@ -26,8 +29,23 @@ pub(super) struct Metrics {
     failures: IntCounter,
     check: IntGaugeVec,
     checks_total: IntCounterVec,
-    /// The reason of the last failed `/health`; empty after a successful one.
-    last_failure: Mutex<String>,
+    logged: LoggedFailures,
+}
+
+/// The reason why each probe fails at present. Only changes are logged, because probes ask every few seconds.
+#[derive(Default)]
+struct LoggedFailures(Mutex<HashMap<(&'static str, &'static str), String>>);
+
+impl LoggedFailures {
+    /// Stores the result of a probe, and returns true if it differs from the one before.
+    fn update(&self, kind: &'static str, check: &'static str, failure: Option<&String>) -> bool {
+        let mut failures = self.0.lock();
+        let before = match failure {
+            Some(reason) => failures.insert((kind, check), reason.clone()),
+            None => failures.remove(&(kind, check)),
+        };
+        before.as_ref() != failure
+    }
 }
 
 /// The names and values of a query string. A missing value is empty.
@@ -112,7 +130,7 @@ impl Metrics {
                 Opts::new("etcd_server_healthchecks_total", "The total number of each kind of healthcheck."),
                 &["type", "name", "status"],
             )?,
-            last_failure: Mutex::default(),
+            logged: LoggedFailures::default(),
         };
         registry.register(Box::new(metrics.success.clone()))?;
         registry.register(Box::new(metrics.failures.clone()))?;
@@ -138,18 +156,17 @@ impl Metrics {
                 None => probes.read(serializable).await.err().map(|status| format!("RANGE ERROR:{}", status.message())),
             },
         };
+        let check = if serializable { Check::SerializableRead } else { Check::LinearizableRead };
+        let is_new = self.logged.update("health", check.name(), failure.as_ref());
         match failure {
             None => {
                 self.success.inc();
-                self.last_failure.lock().clear();
                 with_type(StatusCode::OK, TEXT, r#"{"health":"true","reason":""}"#)
             }
             Some(reason) => {
                 self.failures.inc();
-                // Only a new reason is logged, because probes ask every few seconds.
-                if *self.last_failure.lock() != reason {
+                if is_new {
                     tracing::warn!(reason, "unhealthy");
-                    reason.clone_into(&mut self.last_failure.lock());
                 }
                 let body = format!(r#"{{"health":"false","reason":{}}}"#, quoted(&reason));
                 plain_error(StatusCode::SERVICE_UNAVAILABLE, &body)
@@ -161,9 +178,10 @@ impl Metrics {
     async fn checks(&self, probes: &dyn Probes, checks: Checks, query: &QueryPairs) -> Response {
         let excluded = if checks.whole { values(query, "exclude") } else { HashSet::new() };
         let mut report = String::new();
-        let mut failed = false;
+        let (mut failed, mut is_new) = (false, false);
         let included = checks.checks.iter().filter(|check| !excluded.contains(check.name()));
         for (name, result) in join_all(included.map(async |check| (check.name(), check.run(probes).await))).await {
+            is_new |= self.logged.update(checks.kind, name, result.as_ref().err());
             let (line, status) = match result {
                 Ok(()) => (format!("[+]{name} ok\n"), "success"),
                 Err(reason) => (format!("[-]{name} failed: {reason}\n"), "error"),
@@ -174,7 +192,9 @@ impl Metrics {
             self.checks_total.with_label_values(&[checks.kind, name, status]).inc();
         }
         if failed {
-            tracing::warn!(kind = checks.kind, report, "a health check failed");
+            if is_new {
+                tracing::warn!(kind = checks.kind, report, "a health check failed");
+            }
             return plain_error(StatusCode::SERVICE_UNAVAILABLE, &report);
         }
         let verbose = query.iter().any(|(name, _)| name == "verbose");
@@ -185,4 +205,19 @@ impl Metrics {
 
 fn values<'q>(query: &'q QueryPairs, name: &str) -> HashSet<&'q str> {
     query.iter().filter(|(key, value)| key == name && !value.is_empty()).map(|(_, value)| &value[..]).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_failure_is_new_until_it_was_logged_whatever_other_probes_find() {
+        let (logged, reason) = (LoggedFailures::default(), "no leader".to_owned());
+        assert!(logged.update("readyz", "read", Some(&reason)));
+        assert!(!logged.update("livez", "read", None));
+        assert!(!logged.update("readyz", "read", Some(&reason)));
+        assert!(logged.update("readyz", "read", None));
+        assert!(logged.update("readyz", "read", Some(&reason)));
+    }
 }

@@ -8,18 +8,17 @@
 use std::{
     hash::{BuildHasher, RandomState},
     net::{IpAddr, SocketAddr},
-    num::NonZeroU32,
     sync::Arc,
 };
 
 use forebay_edge::{
     http::FORWARDED_FOR,
     listener::Peer,
+    log_limiter::LogLimiter,
     tls::{JsonTlsPeer, TlsPeer},
 };
 use forebay_policies::{ADMIN_LISTENER, Client, IdentitySource, Network, Policy};
 use forebay_proto::methods::WATCH;
-use governor::{DefaultDirectRateLimiter, Quota, RateLimiter};
 use http::{
     HeaderMap, HeaderName, HeaderValue, Request,
     header::{AUTHORIZATION, USER_AGENT},
@@ -50,7 +49,7 @@ pub(crate) struct Identities {
     /// See [`AdmissionConfig::has_certificate_users`](super::AdmissionConfig::has_certificate_users).
     has_certificate_users: bool,
     /// The limit for log lines about names from untrusted peers.
-    untrusted_lines: DefaultDirectRateLimiter,
+    untrusted_lines: LogLimiter,
 }
 
 /// The parts of a policy that are about client names.
@@ -121,8 +120,12 @@ impl Identities {
             // By default, a full cache would not admit a token before it was used several times.
             .eviction_policy(EvictionPolicy::lru())
             .build();
-        let untrusted_lines = RateLimiter::direct(Quota::per_minute(NonZeroU32::MIN));
-        Identities { hasher: RandomState::new(), users, has_certificate_users, untrusted_lines }
+        Identities {
+            hasher: RandomState::new(),
+            users,
+            has_certificate_users,
+            untrusted_lines: LogLimiter::once_a_minute(),
+        }
     }
 
     fn token_id(&self, token: &[u8]) -> TokenId {
@@ -190,7 +193,7 @@ impl Identities {
     fn log_untrusted(&self, key: &HeaderName, name: &HeaderValue, peer: IpAddr) {
         // The JSON API adds the address of every client.
         let is_own_address = name.to_str().is_ok_and(|name| name.parse() == Ok(peer));
-        if !is_own_address && self.untrusted_lines.check().is_ok() {
+        if !is_own_address && self.untrusted_lines.admit().is_some() {
             tracing::warn!(%key, %peer, "ignored a client's name from a peer that is not in the policy's trustedPeers");
         }
     }

@@ -22,15 +22,13 @@ pub(crate) mod upstream_quotas;
 mod usage;
 
 use std::{
-    num::NonZeroU32,
     sync::{Arc, LazyLock},
     time::Duration,
 };
 
-use forebay_edge::Response;
+use forebay_edge::{Response, log_limiter::LogLimiter};
 use forebay_policies::{Mode, Quota, quota::QuotaExceeded};
 use futures::FutureExt as _;
-use governor::{DefaultDirectRateLimiter, RateLimiter};
 use tokio::task::JoinSet;
 
 use self::counting::QuotaCaller;
@@ -55,8 +53,7 @@ const SHADOW_MAX: Duration = Duration::from_millis(100);
 /// The reason in the refusal of a write that there was no time to decide about.
 const UNDECIDED: &str = "quota-busy";
 /// Limits warnings about quotas that the gateway cannot count.
-static WARNINGS: LazyLock<DefaultDirectRateLimiter> =
-    LazyLock::new(|| RateLimiter::direct(governor::Quota::per_minute(NonZeroU32::MIN)));
+static WARNINGS: LazyLock<LogLimiter> = LazyLock::new(LogLimiter::once_a_minute);
 
 /// Enforces the quotas of the active policy.
 pub(crate) struct QuotaLayer<S> {

@@ -6,7 +6,7 @@
 
 use forebay_policies::{
     Client, ClientName, Cost, ExpectedObjects, Limits, Mode, OnLimit, Policy, Request, Rpc, Rule, Scope, Subject, Work,
-    accounting::NAME_BYTES_MAX, builtin::CATCH_ALL, file, is_ipv6_host_name, prefix, units::Rate,
+    builtin::CATCH_ALL, file, is_ipv6_host_name, prefix, units::Rate,
 };
 use forebay_proto::KeyRange;
 use serde::Deserialize;
@@ -93,7 +93,7 @@ fn draft(traffic: &Traffic, policy: &Policy) -> Result<Value, String> {
         quoted(&subject),
         limit_lines(traffic, present),
     );
-    let whole = with_proxies(file_with(&rule, level, policy), policy);
+    let whole = file_with(&rule, level, policy);
     match file::load(&whole) {
         Ok(loaded) => match loaded.warnings.iter().find(|warning| warning.path.starts_with("spec.flowRules")) {
             None => Ok(json!({"rule": rule, "file": whole})),
@@ -109,27 +109,19 @@ fn draft(traffic: &Traffic, policy: &Policy) -> Result<Value, String> {
 /// Returns a complete file with the rule. Any file replaces the built-in policy, so it repeats that one if it is
 /// active.
 fn file_with(rule: &str, level: &str, active: &Policy) -> String {
-    if active.rules == Policy::builtin().rules {
-        let (_comment, builtin) = Policy::builtin_text().split_once('\n').unwrap_or_default();
-        return builtin.replacen("name: builtin", "name: mine", 1) + rule;
-    }
-    let levels = match level {
-        CATCH_ALL => String::new(),
-        level => format!("  priorityLevels:\n    - {{name: {level}}}\n"),
+    // Without the trusted proxies, no client would have a name in metadata.
+    let proxies = match &active.trusted_peers[..] {
+        [] => String::new(),
+        peers => format!("  identity: {}\n  trustedPeers: {}\n", json!(active.identity), json!(peers)),
     };
-    format!(
-        "apiVersion: forebay.dev/v1beta1\nkind: TrafficPolicy\nmetadata: {{name: mine}}\nspec:\n{levels}  flowRules:\n{rule}"
-    )
-}
-
-/// Adds the proxies that the active policy trusts to a file. Without them, no client has a name in metadata.
-fn with_proxies(file: String, active: &Policy) -> String {
-    if active.trusted_peers.is_empty() {
-        return file;
-    }
-    let others: String = file.split_inclusive('\n').filter(|line| !line.starts_with("  identity:")).collect();
-    let (identity, peers) = (json!(active.identity), json!(active.trusted_peers));
-    others.replacen("\nspec:\n", &format!("\nspec:\n  identity: {identity}\n  trustedPeers: {peers}\n"), 1)
+    let builtin = Policy::builtin_text().find("  priorityLevels:").filter(|_| active.rules == Policy::builtin().rules);
+    let levels_and_rules = match (builtin, level) {
+        (Some(start), _) => Policy::builtin_text()[start..].to_owned(),
+        (None, CATCH_ALL) => "  flowRules:\n".to_owned(),
+        (None, level) => format!("  priorityLevels:\n    - {{name: {level}}}\n  flowRules:\n"),
+    };
+    let head = "apiVersion: forebay.dev/v1beta1\nkind: TrafficPolicy\nmetadata: {name: mine}\nspec:\n";
+    format!("{head}{proxies}{levels_and_rules}{rule}")
 }
 
 /// Returns the draft's lines about limits: half of the rate, and the other limits of the present rule. Those would end
@@ -172,11 +164,7 @@ fn yaml(limits: &Limits) -> String {
 /// Returns the pattern that matches one client.
 fn subject(client: &str) -> Result<String, String> {
     if client.ends_with('*') {
-        return Err("the client's name ends with *, which a rule reads as any ending".to_owned());
-    }
-    // The cut is at most one character earlier.
-    if client.len() > NAME_BYTES_MAX - 4 {
-        return Err("the client's name may be cut; write a subject that ends with *".to_owned());
+        return Err("the client's name is cut or ends with *, so a rule would also match other clients".to_owned());
     }
     if client == ClientName::Unknown.to_string() {
         return Err("the policy has no name for this client; add peerIP to spec.identity".to_owned());
@@ -334,7 +322,7 @@ mod tests {
         }
         assert!(draft(&traffic(&ClientName::Unknown.to_string(), b"", Rpc::Put), &Policy::builtin()).is_err());
         assert!(draft(&traffic("CN=a*", b"", Rpc::Put), &Policy::builtin()).is_err());
-        let cut = format!("{:a<NAME_BYTES_MAX$}", "agent=");
+        let cut = forebay_policies::accounting::shortened_name(format!("{:a<200}", "agent="));
         assert!(draft(&traffic(&cut, b"/a/", Rpc::Put), &Policy::builtin()).is_err_and(|why| why.contains("cut")));
     }
 

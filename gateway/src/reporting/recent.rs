@@ -13,7 +13,7 @@ use std::{
 use foldhash::quality::RandomState;
 use forebay_policies::{
     ClientName, Rpc,
-    accounting::{AccountingRow, NAME_BYTES_MAX, RequestSums},
+    accounting::{AccountingRow, RequestSums, shortened_name},
 };
 use serde_json::{Value, json};
 
@@ -209,7 +209,7 @@ impl RecentActivity {
             retry_after: None,
         };
         let shown = pairs.into_iter().take(WINDOW_REFUSALS_SHOWN).map(|(refused, refusals)| WindowRefusals {
-            client: refusals.client[..refusals.client.floor_char_boundary(NAME_BYTES_MAX)].to_owned(),
+            client: shortened_name(refusals.client.to_string()),
             rule: refusals.rule.to_string(),
             refused,
             retry_after: refusals.retry_after,

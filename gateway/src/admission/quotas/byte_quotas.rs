@@ -163,7 +163,7 @@ impl<S> QuotaLayer<S> {
                 _ => {}
             }
         }
-        if !self.admission.0.upstream_quotas.held_last(quota) && WARNINGS.check().is_ok() {
+        if !self.admission.0.upstream_quotas.held_last(quota) && WARNINGS.admit().is_some() {
             tracing::warn!(
                 quota = quota.name,
                 "the quota's bytes are not enforced, because neither a mirror nor the cluster counts them"

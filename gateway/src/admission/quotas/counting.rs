@@ -97,7 +97,7 @@ impl<S: Handler> QuotaCaller<'_, S> {
                     if BUSY.contains(&own_failure.code()) {
                         return ReadFailure::Status(grpc::trailers(&own_failure));
                     }
-                    if WARNINGS.check().is_ok() {
+                    if WARNINGS.admit().is_some() {
                         tracing::warn!(
                             error = own_failure.message(),
                             "cannot count for an object quota: the client or --upstream-user must be able to read its \
