@@ -36,6 +36,8 @@ tests! {
     Light etcd_3_6_goes_on_after_the_server_has_downgraded;
     Light a_member_that_etcd_3_4_refused_to_add_gets_no_vote;
     Light a_member_that_moved_under_etcd_3_5_1_keeps_its_new_urls;
+    Light a_learner_that_moved_under_etcd_3_4_gets_no_vote = within(moved_learner(Release::V3_4));
+    Light a_learner_that_moved_under_etcd_3_5_1_gets_no_vote = within(moved_learner(Release::V3_5));
     Light random_histories_of_etcd_3_4_23 = histories(Release::V3_4, 121);
     Medium a_loaded_cluster_of_etcd_3_4_23_moves_here_and_back = moves_under_load(Release::V3_4);
     Light random_histories_of_etcd_3_5_1 = histories(Release::V3_5, 1);
@@ -245,6 +247,24 @@ async fn a_member_that_moved_under_etcd_3_5_1_keeps_its_new_urls() -> anyhow::Re
         Ok(())
     })
     .await
+}
+
+/// The learner never starts, so the only voter could not write if it counted the learner's vote.
+async fn moved_learner(release: Release) -> anyhow::Result<()> {
+    let etcd = TargetKind::Etcd(release);
+    require(&[etcd, TargetKind::Server])?;
+    let mut target = Target::start(etcd, &["--snapshot-count=5"]).await?;
+    let mut cluster = ClusterClient::new(session::connect(&target).await?);
+    let learner = MemberAddRequest { peer_ur_ls: vec!["http://127.0.0.1:1".into()], is_learner: true };
+    let id = cluster.member_add(learner).await?.into_inner().member.context("the new member")?.id;
+    cluster.member_update(MemberUpdateRequest { id, peer_ur_ls: vec!["http://127.0.0.1:2".into()] }).await?;
+    write(&target, "until a snapshot has the move").await?;
+    target.stop().await?;
+    for kind in [TargetKind::Server, etcd] {
+        target.restart_as(kind, &["--snapshot-count=5"]).await?;
+        write(&target, &format!("by {kind}")).await?;
+    }
+    Ok(())
 }
 
 /// Moves random clusters of one release to Forebay and back. `HISTORIES` sets a duration in seconds, and `SEED` another

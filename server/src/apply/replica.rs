@@ -26,7 +26,10 @@ use crate::{
     clock::Clock,
     lease::Lessor,
     maintenance::memory::MemoryLimit,
-    membership::change::{self, MembershipChange},
+    membership::{
+        change::{self, MembershipChange},
+        history,
+    },
     metrics::{ApplyMetrics, RequestKind},
     peer::PreparedSnapshot,
     propose::waiters::Waiters,
@@ -252,7 +255,7 @@ impl StateMachine for Replica {
         };
         let (backend, revision) = (&self.backend, state.keyspace.revision());
         warn_of_v2_keys(Some(snapshot), &[]);
-        let snapshot_membership = Membership::from_snapshot_data(snapshot.data.as_deref().unwrap_or_default());
+        let snapshot_membership = history::members_in_snapshot(snapshot);
         self.machine
             .restore(state, snapshot_membership.as_ref(), || backend.replace(replacement, index, term, revision))?;
         // Watchers continue at their current revision, in the new history.

@@ -7,6 +7,7 @@
 //! |---|---|
 //! | a promoted learner is still a learner | etcd before 3.5.20 |
 //! | a member has its former peer URLs, name or client URLs | etcd 3.5.1, which never updates a stored member |
+//! | a learner that was moved is a voter | etcd 3.4.23; it and 3.5.1 have this error in the v2 store |
 //! | it lists the members of the cluster of a backup | a restore by etcdctl 3.4, then an etcd before 3.5.26 |
 //! | members have no client URLs | etcd 3.5.1, for members that existed before it joined |
 //! | a member is removed by an entry after the file's index | etcd 3.4, which saves that index only with keys |
@@ -46,7 +47,7 @@ pub(crate) fn members(
     max_learners: usize,
 ) -> Option<Membership> {
     let mut from_log = match base {
-        Some(snapshot) => Membership::from_snapshot_data(snapshot.data.as_deref()?)?,
+        Some(snapshot) => members_in_snapshot(snapshot)?,
         None => Membership::default(),
     };
     for entry in entries.iter().take_while(|entry| entry.index() <= applied) {
@@ -68,6 +69,18 @@ pub(crate) fn members(
         }
     }
     Some(from_log)
+}
+
+/// Returns the members that a snapshot lists, or `None` if it lists none.
+pub(crate) fn members_in_snapshot(snapshot: &Snapshot) -> Option<Membership> {
+    let mut membership = Membership::from_snapshot_data(snapshot.data.as_deref()?)?;
+    // If etcd 3.4.23 or 3.5.1 moves a learner, it stores it as a voter. Only raft still knows that it has no vote.
+    if let Some(conf_state) = snapshot.metadata.as_ref().and_then(|metadata| metadata.conf_state.as_ref()) {
+        for member in &mut membership.members {
+            member.is_learner |= conf_state.learners.contains(&member.id);
+        }
+    }
+    Some(membership)
 }
 
 /// Takes over the name and client URLs that a member has published.
@@ -207,6 +220,15 @@ mod tests {
             None,
             "an etcd of today leaves the data out"
         );
+    }
+
+    #[test]
+    fn a_learner_of_raft_is_a_learner_whatever_the_v2_store_says() {
+        let with_learner =
+            |is_learner| Membership { members: vec![member(1, false), member(2, is_learner)], ..Membership::default() };
+        let metadata = SnapshotMetadata { conf_state: Some(with_learner(true).conf_state()), ..Default::default() };
+        let snapshot = Snapshot { data: Some(with_learner(false).to_snapshot_data().into()), metadata: Some(metadata) };
+        assert_eq!(members_in_snapshot(&snapshot), Some(with_learner(true)));
     }
 
     #[test]
