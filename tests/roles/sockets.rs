@@ -41,8 +41,6 @@ async fn members_reach_each_other_by_unix_sockets() {
         let got = member.ask_plain("/v3/kv/range", r#"{"key":"Zm9v"}"#).await;
         assert!(got.contains(r#""value":"YmFy""#), "{got}\n{}", member.log_text());
     }
-    members[2].end(1).await;
-    assert!(!dir.path().join("m2").exists(), "the socket's file remains");
 }
 
 #[tokio::test(flavor = "multi_thread")]

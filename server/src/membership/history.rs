@@ -19,7 +19,7 @@ use bytes::Bytes;
 use forebay_proto::{
     etcdserverpb::InternalRaftRequest,
     membershippb::ClusterMemberAttrSetRequest,
-    raftpb::{ConfChange, Entry, EntryType, Snapshot},
+    raftpb::{ConfChange, Entry, EntryType, Snapshot, SnapshotMetadata},
 };
 use forebay_storage::{
     schema,
@@ -66,6 +66,16 @@ pub(crate) fn members(
             }
             EntryType::EntryNormal => announce(&mut from_log, data),
             EntryType::EntryConfChangeV2 => return None,
+        }
+    }
+    // A log that has lost its end may lack the last moves, so the db file's names and URLs stay.
+    let in_base = base.and_then(|base| base.metadata.as_ref()).map_or(0, SnapshotMetadata::index);
+    if entries.last().map_or(in_base, Entry::index) < applied {
+        for member in &mut from_log.members {
+            let stored = stored.members.iter().find(|stored| stored.id == member.id && !stored.client_urls.is_empty());
+            if let Some(stored) = stored {
+                *member = MemberRecord { is_learner: member.is_learner, ..stored.clone() };
+            }
         }
     }
     Some(from_log)
@@ -159,7 +169,7 @@ fn merged(stored: &MemberRecord, from_log: &MemberRecord) -> MemberRecord {
 
 #[cfg(test)]
 mod tests {
-    use forebay_proto::raftpb::{ConfChangeType, SnapshotMetadata};
+    use forebay_proto::raftpb::ConfChangeType;
 
     use super::*;
 
@@ -220,6 +230,16 @@ mod tests {
             None,
             "an etcd of today leaves the data out"
         );
+    }
+
+    #[test]
+    fn a_log_that_ends_before_the_db_file_does_not_undo_a_move() {
+        let first = Membership { members: vec![member(1, false)], ..Membership::default() };
+        let moved = Membership { members: vec![MemberRecord { id: 1, ..member(9, false) }], ..Membership::default() };
+        let metadata = SnapshotMetadata { index: Some(3), ..Default::default() };
+        let base = Snapshot { data: Some(first.to_snapshot_data().into()), metadata: Some(metadata) };
+        assert_eq!(members(Some(&base), &[], 3, &moved, 1), Some(first));
+        assert_eq!(members(Some(&base), &[], 4, &moved, 1), Some(moved));
     }
 
     #[test]

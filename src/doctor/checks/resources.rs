@@ -201,7 +201,7 @@ pub(super) fn memory(facts: &Facts) -> Option<Finding> {
         limited.max_by(|a, b| (a.0, a.1, -a.2).partial_cmp(&(b.0, b.1, -b.2)).expect("no NaN"))?;
     // The default limits of equal machines differ a little.
     let is_smaller = limit < highest * 0.9;
-    // Small keys need up to three times their size in the db file, if they must stay below 70 % of the limit.
+    // To hold a db file full of small keys, a member needs a limit of about three times its size.
     let space_quota = endpoint.status.as_ref().and_then(|status| quota(endpoint, status));
     let may_fill_first = is_smaller && space_quota.is_none_or(|quota| quota as f64 * 3.0 > limit);
     let (url, limit) = (&endpoint.url, bytes(limit));

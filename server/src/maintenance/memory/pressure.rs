@@ -31,8 +31,8 @@ pub(super) struct MemoryUsage {
     pub(super) used: u64,
     /// Keys and leases.
     pub(super) keys: u64,
-    /// What an eviction can free.
-    pub(super) values: u64,
+    /// The process without the values that an eviction can free.
+    pub(super) unevictable: u64,
 }
 
 /// Remembers since when memory has been short.
@@ -51,8 +51,7 @@ impl PressureTracker {
         };
         let stays_full = lasts(&mut self.nearly_full_since, usage.used >= limit.part(FULL_PERCENT));
         // With a small limit or many watchers, the process is nearly full before keys take their part.
-        let unevictable = usage.used.saturating_sub(usage.values);
-        let stays_throttled = lasts(&mut self.throttled_since, unevictable >= limit.part(THROTTLE_PERCENT));
+        let stays_throttled = lasts(&mut self.throttled_since, usage.unevictable >= limit.part(THROTTLE_PERCENT));
         if stays_full || usage.keys >= limit.part(KEYS_FULL_PERCENT) {
             MemoryPressure::Full
         } else if stays_throttled || usage.keys >= limit.part(KEYS_HIGH_PERCENT) {
@@ -72,7 +71,7 @@ mod tests {
         let (limit, mut tracker, mut now) = (MemoryLimit::new(Some(100)), PressureTracker::default(), Instant::now());
         measurements.map(|(used, keys, values)| {
             now += Duration::from_secs(5);
-            tracker.update(&limit, &MemoryUsage { used, keys, values }, now)
+            tracker.update(&limit, &MemoryUsage { used, keys, unevictable: used - values }, now)
         })
     }
 

@@ -114,9 +114,11 @@ impl Reclaimer {
         // An eviction may free only parts of pages. New values fill those gaps before the process grows again.
         self.used_then = self.used_then.min(used);
         let growth = used - self.used_then;
+        let mut used_after = used;
         if is_short || used >= self.limit.part(EVICT_PERCENT) && growth >= self.limit.part(1) {
             self.evict(used - self.limit.part(TARGET_PERCENT), stored);
-            self.used_then = resident().unwrap_or(used);
+            used_after = resident().unwrap_or(used);
+            self.used_then = used_after;
         } else if used >= self.limit.part(KEYS_HIGH_PERCENT) && growth >= self.limit.part(3) {
             self.evictor.measure();
             self.used_then = used;
@@ -129,7 +131,8 @@ impl Reclaimer {
         let values = if used >= self.limit.part(KEYS_HIGH_PERCENT) { self.evictor.memory().values } else { 0 };
         self.limit.values.store(values, Ordering::Relaxed);
         self.limit.leases.store(leases.table, Ordering::Relaxed);
-        let pressure = self.pressure.update(&self.limit, &MemoryUsage { used, keys, values }, Instant::now());
+        let usage = MemoryUsage { used, keys, unevictable: used_after.saturating_sub(values) };
+        let pressure = self.pressure.update(&self.limit, &usage, Instant::now());
         self.limit.set_pressure(pressure, keys);
     }
 
