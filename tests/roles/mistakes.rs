@@ -116,3 +116,10 @@ fn the_doctor_warns_about_a_port_without_grpc() {
     let found = findings(&format!("http://127.0.0.1:{}", member.port));
     assert!(found.contains("leader") && !found.contains("not gRPC"), "{found}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_hold_of_the_version_of_a_new_cluster_causes_a_warning() {
+    let dir = tempfile::tempdir().unwrap();
+    let member = Role::member(dir.path(), &dir.path().join("data"), "http", &["--hold-cluster-version"]);
+    member.wait_for_log("cannot keep a new cluster open for older etcd releases", 60).await;
+}
