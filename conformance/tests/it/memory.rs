@@ -282,7 +282,8 @@ async fn a_full_member_is_freed_by_deletes_and_compactions_in_quick_turns() -> a
 async fn a_full_member_returns_the_memory_of_keys_that_were_written_between_others() -> anyhow::Result<()> {
     within(async {
         let (target, mut kv) = member(&["--memory-limit=128MiB"]).await?;
-        let mut puts = (0..200_000).map(|n| put(format!("{}/{n:0900}", n % 10), "").op());
+        // The keys differ early. Otherwise the tree's separators would be as long, lie between them, and never move.
+        let mut puts = (0..200_000).map(|n| put(format!("{}/{n:06}{:0894}", n % 10, 0), "").op());
         loop {
             let puts: Vec<_> = puts.by_ref().take(128).collect();
             assert!(!puts.is_empty(), "the member has never become full");
@@ -303,7 +304,7 @@ async fn a_full_member_returns_the_memory_of_keys_that_were_written_between_othe
         }
         // The last compaction keeps the tombstones of its own revision, so a fifth of the keys is gone.
         while let used = target.anonymous_memory()?
-            && used > full / 10 * 9
+            && used > full / 100 * 88
         {
             assert!(began.elapsed() < Duration::from_secs(50), "{used} of {full} bytes are still in use");
             tokio::time::sleep(Duration::from_millis(100)).await;
