@@ -238,8 +238,8 @@ async fn a_member_that_moved_under_etcd_3_5_1_keeps_its_new_urls() -> anyhow::Re
         let id = cluster.member_list(MemberListRequest::default()).await?.into_inner().members[0].id;
         let moved = vec!["http://127.0.0.1:1".to_owned()];
         cluster.member_update(MemberUpdateRequest { id, peer_ur_ls: moved.clone() }).await?;
+        // Its compaction commits the db file.
         write(&target, "after the move").await?;
-        target.stop().await?;
         target.restart_as(TargetKind::Server, &[]).await?;
         let mut cluster = ClusterClient::new(session::connect(&target).await?);
         let listed = cluster.member_list(MemberListRequest::default()).await?.into_inner().members;
@@ -257,12 +257,20 @@ async fn moved_learner(release: Release) -> anyhow::Result<()> {
     let mut cluster = ClusterClient::new(session::connect(&target).await?);
     let learner = MemberAddRequest { peer_ur_ls: vec!["http://127.0.0.1:1".into()], is_learner: true };
     let id = cluster.member_add(learner).await?.into_inner().member.context("the new member")?.id;
+    let write_until_snapshot = async |target: &Target| {
+        let mut kv = KvClient::new(session::connect(target).await?);
+        for _ in 0..20 {
+            kv.put(PutRequest { key: "key".into(), ..Default::default() }).await?;
+        }
+        anyhow::Ok(())
+    };
+    // etcd may drop a change of members that directly follows another one, and then never responds.
+    write_until_snapshot(&target).await?;
     cluster.member_update(MemberUpdateRequest { id, peer_ur_ls: vec!["http://127.0.0.1:2".into()] }).await?;
-    write(&target, "until a snapshot has the move").await?;
-    target.stop().await?;
+    write_until_snapshot(&target).await?;
     for kind in [TargetKind::Server, etcd] {
         target.restart_as(kind, &["--snapshot-count=5"]).await?;
-        write(&target, &format!("by {kind}")).await?;
+        write_until_snapshot(&target).await.with_context(|| kind.to_string())?;
     }
     Ok(())
 }
