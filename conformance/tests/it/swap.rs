@@ -238,8 +238,8 @@ async fn a_member_that_moved_under_etcd_3_5_1_keeps_its_new_urls() -> anyhow::Re
         let id = cluster.member_list(MemberListRequest::default()).await?.into_inner().members[0].id;
         let moved = vec!["http://127.0.0.1:1".to_owned()];
         cluster.member_update(MemberUpdateRequest { id, peer_ur_ls: moved.clone() }).await?;
-        // Its compaction commits the db file.
         write(&target, "after the move").await?;
+        target.stop().await?;
         target.restart_as(TargetKind::Server, &[]).await?;
         let mut cluster = ClusterClient::new(session::connect(&target).await?);
         let listed = cluster.member_list(MemberListRequest::default()).await?.into_inner().members;
