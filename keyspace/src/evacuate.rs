@@ -18,11 +18,15 @@ impl Reader {
     /// may run beside readers and the writer. Beside an eviction, a value may stay in memory until the next one.
     pub fn evacuate(&self, stripes: &Range<usize>) {
         // The old allocations are kept until the end. Otherwise the next copies would take their places.
-        let mut old = Vec::new();
+        let (mut old_versions, mut old_prefixes) = (Vec::new(), Vec::new());
+        let is_inside = |address: usize| stripes.contains(&((address >> 20) % STRIPES));
         let mut copy = |version: &Version, _: Option<&Version>| {
-            let is_inside = stripes.contains(&((version.address() >> 20) % STRIPES));
-            is_inside.then(|| version.relocated())?.inspect(|_| old.push(version.clone()))
+            is_inside(version.address()).then(|| version.relocated())?.inspect(|_| old_versions.push(version.clone()))
         };
-        self.for_each_leaf(&mut |leaf| leaf.rewrite(KeySelection::All, &mut copy));
+        self.for_each_leaf(&mut |leaf| {
+            leaf.rewrite(KeySelection::All, &mut copy);
+            // A long prefix is about as large as a version without a value, so they share pages.
+            old_prefixes.extend(leaf.relocate_prefix(is_inside));
+        });
     }
 }

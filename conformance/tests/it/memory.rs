@@ -282,8 +282,8 @@ async fn a_full_member_is_freed_by_deletes_and_compactions_in_quick_turns() -> a
 async fn a_full_member_returns_the_memory_of_keys_that_were_written_between_others() -> anyhow::Result<()> {
     within(async {
         let (target, mut kv) = member(&["--memory-limit=128MiB"]).await?;
-        // The keys differ early. Otherwise the tree's separators would be as long, lie between them, and never move.
-        let mut puts = (0..200_000).map(|n| put(format!("{}/{n:06}{:0894}", n % 10, 0), "").op());
+        // The keys differ only at their ends, so the separators and prefixes in the tree are as long as they are.
+        let mut puts = (0..200_000).map(|n| put(format!("{}/{n:0900}", n % 10), "").op());
         loop {
             let puts: Vec<_> = puts.by_ref().take(128).collect();
             assert!(!puts.is_empty(), "the member has never become full");
@@ -377,7 +377,8 @@ async fn keys_beyond_the_memory_limit_and_a_limit_below_the_keys_are_refused() -
         };
         assert_eq!(refusal.message(), Error::NoSpace.message());
         assert!(target.anonymous_memory()? <= 200 << 20);
-        assert!(target.logs().contains("use most of the memory"), "a warning comes first: {}", target.logs());
+        let warning = "keys, leases and watchers use most of the memory";
+        assert!(target.logs().contains(warning), "a warning comes first: {}", target.logs());
         examine(&[&format!("--endpoints={}", target.url())])?.expect("memory", "FAIL", "new data is refused")?;
         // Kubernetes must write this key before it compacts.
         let write = async |key: &'static str| {

@@ -1,14 +1,12 @@
 //! Inner nodes of the tree. The writer shares them with all views, and copies a node before it changes it.
 
-use std::sync::Arc as StdArc;
-
 use triomphe::Arc;
 
 use super::{
     NODE_LEN,
-    heads::KeyHeads,
     leaf::{Entries, Leaf, Split},
     live_keys::LiveKeys,
+    separators::Separators,
 };
 
 /// An inner node.
@@ -29,36 +27,26 @@ pub(super) enum Children {
     Branches(Vec<Arc<Branch>>),
 }
 
-/// For each child except the first: the lowest key that belongs below it.
-#[derive(Clone, Debug, Default)]
-struct Separators {
-    heads: KeyHeads,
-    keys: Vec<StdArc<[u8]>>,
-}
-
-impl Separators {
-    fn of(keys: Vec<StdArc<[u8]>>) -> Arc<Separators> {
-        Arc::new(Separators { heads: KeyHeads::of(keys.iter().map(|key| &key[..])), keys })
-    }
-}
+/// The right half of a split node, and the separator before it.
+pub(super) type RightHalf = (Box<[u8]>, Arc<Branch>);
 
 impl Branch {
     /// Creates a node with one empty leaf.
     pub(super) fn empty() -> Branch {
         let children = Children::Leaves(Arc::new(vec![Arc::new(Leaf::default())]));
-        Branch { separators: Separators::of(Vec::new()), children, live: vec![LiveKeys::default()] }
+        Branch::of(&[], children, vec![LiveKeys::default()])
     }
 
     /// Creates a node above the two halves of a split node.
-    pub(super) fn over(left: Arc<Branch>, separator: StdArc<[u8]>, right: Arc<Branch>) -> Branch {
+    pub(super) fn over(left: Arc<Branch>, (separator, right): RightHalf) -> Branch {
         let live = vec![left.all_live(), right.all_live()];
-        Branch { separators: Separators::of(vec![separator]), children: Children::Branches(vec![left, right]), live }
+        Branch::of(&[&separator], Children::Branches(vec![left, right]), live)
     }
 
     /// Creates a node from its parts. There must be one separator less than children.
-    pub(super) fn of(separators: Vec<StdArc<[u8]>>, children: Children, live: Vec<LiveKeys>) -> Branch {
+    pub(super) fn of(separators: &[&[u8]], children: Children, live: Vec<LiveKeys>) -> Branch {
         assert_eq!(separators.len() + 1, live.len(), "separators stand between children");
-        Branch { separators: Separators::of(separators), children, live }
+        Branch { separators: Arc::new(Separators::of(separators)), children, live }
     }
 
     pub(super) fn len(&self) -> usize {
@@ -71,13 +59,12 @@ impl Branch {
 
     /// The index of the child that contains the key, or would contain it.
     pub(super) fn child_of(&self, key: &[u8]) -> usize {
-        let keys = &self.separators.keys;
-        self.separators.heads.search(key, |index| &keys[index]).map_or_else(|index| index, |index| index + 1)
+        self.separators.child_of(key)
     }
 
     /// Replaces a leaf with its two halves. If this node becomes too large, it is split, and its right half is
     /// returned.
-    pub(super) fn replace_leaf(&mut self, index: usize, split: Split) -> Option<(StdArc<[u8]>, Arc<Branch>)> {
+    pub(super) fn replace_leaf(&mut self, index: usize, split: Split) -> Option<RightHalf> {
         let Children::Leaves(leaves) = &mut self.children else {
             unreachable!("leaves hang below the lowest branches")
         };
@@ -87,45 +74,31 @@ impl Branch {
             leaves[index] = Arc::new(Leaf::new(left));
         }
         leaves.insert(index + 1, Arc::new(Leaf::new(split.right)));
-        self.inserted(index, split.separator.into(), live)
+        self.inserted(index, &split.separator, live)
     }
 
     /// Inserts the right half of a split child. If this node becomes too large, it is split, and its right half is
     /// returned.
-    pub(super) fn insert_branch(
-        &mut self,
-        index: usize,
-        separator: StdArc<[u8]>,
-        right: Arc<Branch>,
-    ) -> Option<(StdArc<[u8]>, Arc<Branch>)> {
+    pub(super) fn insert_branch(&mut self, index: usize, (separator, right): RightHalf) -> Option<RightHalf> {
         let Children::Branches(branches) = &mut self.children else { unreachable!("branches hang below branches") };
         let live = [branches[index].all_live(), right.all_live()];
         branches.insert(index + 1, right);
-        self.inserted(index, separator, live)
+        self.inserted(index, &separator, live)
     }
 
-    fn inserted(
-        &mut self,
-        index: usize,
-        separator: StdArc<[u8]>,
-        live: [LiveKeys; 2],
-    ) -> Option<(StdArc<[u8]>, Arc<Branch>)> {
+    fn inserted(&mut self, index: usize, separator: &[u8], live: [LiveKeys; 2]) -> Option<RightHalf> {
         self.live.splice(index..=index, live);
-        let mut keys = self.separators.keys.clone();
+        let mut keys = self.separators.to_vec();
         keys.insert(index, separator);
         if self.live.len() <= NODE_LEN {
-            self.separators = Separators::of(keys);
+            self.separators = Arc::new(Separators::of(&keys));
             return None;
         }
         // As for leaves: if keys are inserted in ascending order, full nodes are left behind.
         let at = if index + 2 == self.live.len() { index + 1 } else { self.live.len() / 2 };
-        let right = Branch {
-            separators: Separators::of(keys.split_off(at)),
-            children: self.children.split_off(at),
-            live: self.live.split_off(at),
-        };
-        let middle = keys.pop().expect("a separator stands between two children");
-        self.separators = Separators::of(keys);
+        let right = Branch::of(&keys[at..], self.children.split_off(at), self.live.split_off(at));
+        let middle = keys[at - 1].into();
+        self.separators = Arc::new(Separators::of(&keys[..at - 1]));
         Some((middle, Arc::new(right)))
     }
 
@@ -150,22 +123,21 @@ impl Branch {
             _ if index + 1 < self.len() && fits(index) => index,
             _ => return,
         };
-        let separator = self.separators.keys[left].clone();
-        self.children.merge(left, separator);
+        self.children.merge(left, self.separators.get(left));
         let live = self.live.remove(left + 1);
         self.live[left] = self.live[left] + live;
         self.remove_separator(left);
     }
 
     fn remove_separator(&mut self, index: usize) {
-        let mut keys = self.separators.keys.clone();
+        let mut keys = self.separators.to_vec();
         keys.remove(index);
-        self.separators = Separators::of(keys);
+        self.separators = Arc::new(Separators::of(&keys));
     }
 
     /// Merges two neighbours. `separator` is the separator between them in their parent.
-    fn merged(&self, separator: StdArc<[u8]>, right: &Branch) -> Branch {
-        let keys = self.separators.keys.iter().cloned().chain([separator]).chain(right.separators.keys.iter().cloned());
+    fn merged(&self, separator: &[u8], right: &Branch) -> Branch {
+        let keys = [self.separators.to_vec(), vec![separator], right.separators.to_vec()].concat();
         let children = match (&self.children, &right.children) {
             (Children::Leaves(left), Children::Leaves(right)) => {
                 Children::Leaves(Arc::new(left.iter().chain(right.iter()).cloned().collect()))
@@ -176,7 +148,7 @@ impl Branch {
             _ => unreachable!("neighbours are of one height"),
         };
         let live = self.live.iter().chain(&right.live).copied().collect();
-        Branch { separators: Separators::of(keys.collect()), children, live }
+        Branch::of(&keys, children, live)
     }
 
     /// Returns true if no leaf below has a key, not even a deleted one.
@@ -214,7 +186,7 @@ impl Children {
         }
     }
 
-    fn merge(&mut self, left: usize, separator: StdArc<[u8]>) {
+    fn merge(&mut self, left: usize, separator: &[u8]) {
         match self {
             Children::Leaves(leaves) => {
                 let leaves = Arc::make_mut(leaves);

@@ -1,7 +1,5 @@
 //! Builds a tree from all keys at once, in sorted order. A restart uses it.
 
-use std::sync::Arc as StdArc;
-
 use smallvec::SmallVec;
 use triomphe::Arc;
 
@@ -19,7 +17,7 @@ const FILL_LEN: usize = NODE_LEN - NODE_LEN / 8;
 /// A finished node that needs a parent.
 struct BuiltNode<N> {
     /// The separator between the previous node and this one.
-    separator: StdArc<[u8]>,
+    separator: Box<[u8]>,
     node: Arc<N>,
     live: LiveKeys,
 }
@@ -32,7 +30,7 @@ impl Tree {
         let mut last_key = Vec::new();
         let mut chains = chains.into_iter().peekable();
         while let Some(first) = chains.peek() {
-            let separator = if leaves.is_empty() { [].into() } else { separator(&last_key, first.key()).into() };
+            let separator = if leaves.is_empty() { [].into() } else { separator(&last_key, first.key()) };
             let entries = Entries::of(chains.by_ref().take(FILL_LEN).collect::<SmallVec<_>>());
             last_key.clear();
             last_key.extend_from_slice(entries.key(entries.len() - 1));
@@ -62,11 +60,12 @@ fn parents<N>(nodes: Vec<BuiltNode<N>>, children: impl Fn(Vec<Arc<N>>) -> Childr
         }
         // The first separator belongs before the parent, not into it.
         let separator = separators.remove(0);
+        let separators: Vec<&[u8]> = separators.iter().map(AsRef::as_ref).collect();
         let total = live.iter().copied().sum();
         parents.push(BuiltNode {
             separator,
             live: total,
-            node: Arc::new(Branch::of(separators, children(below), live)),
+            node: Arc::new(Branch::of(&separators, children(below), live)),
         });
     }
     parents

@@ -71,6 +71,17 @@ impl KeyHeads {
     pub(super) fn remove(&mut self, index: usize) {
         self.heads.remove(index);
     }
+
+    /// The address of the prefix, if it is so long that it has an allocation of its own.
+    pub(super) fn prefix_address(&self) -> Option<usize> {
+        self.prefix.spilled().then(|| self.prefix.as_ptr().addr())
+    }
+
+    /// Copies the prefix into a new allocation, and returns the old one.
+    pub(super) fn relocate_prefix(&mut self) -> Vec<u8> {
+        let copy = SmallVec::from_slice(&self.prefix);
+        std::mem::replace(&mut self.prefix, copy).into_vec()
+    }
 }
 
 fn head(tail: &[u8]) -> u64 {

@@ -123,6 +123,12 @@ impl Leaf {
         }
     }
 
+    /// Moves the common prefix of the keys if `is_chosen` accepts its address. Returns the old allocation.
+    pub(crate) fn relocate_prefix(&self, is_chosen: impl FnOnce(usize) -> bool) -> Option<Vec<u8>> {
+        let address = self.read().heads.prefix_address()?;
+        is_chosen(address).then(|| self.0.write().heads.relocate_prefix())
+    }
+
     /// Replaces each version with the same revision as one of these. A version that was removed meanwhile is ignored.
     pub(super) fn replace(&self, mut versions: Vec<Version>) {
         let mut entries = self.0.write();

@@ -22,18 +22,19 @@ mod chain;
 mod heads;
 mod leaf;
 mod live_keys;
+mod separators;
 mod skipped;
 #[cfg(test)]
 mod tests;
 
-use std::{ops::ControlFlow, sync::Arc as StdArc};
+use std::ops::ControlFlow;
 
 use forebay_proto::{KeyRange, key_after};
 use smallvec::SmallVec;
 use triomphe::Arc;
 
 use self::{
-    branch::{Branch, Children},
+    branch::{Branch, Children, RightHalf},
     chain::RemovedVersion,
     leaf::UpdateOutcome,
     live_keys::LiveKeys,
@@ -235,8 +236,8 @@ impl Tree {
                 (version, before)
             }
             UpdateOutcome::Full(version) => {
-                if let Some((separator, right)) = split(&mut self.root, &path, version.clone()) {
-                    self.root = Arc::new(Branch::over(self.root.clone(), separator, right));
+                if let Some(right) = split(&mut self.root, &path, version.clone()) {
+                    self.root = Arc::new(Branch::over(self.root.clone(), right));
                 }
                 (version, None)
             }
@@ -405,7 +406,7 @@ fn change_live(node: &mut Arc<Branch>, path: &[usize], version: &Version) {
 }
 
 /// Adds a key to the full leaf at the end of the path. If this splits the node, its right half is returned.
-fn split(node: &mut Arc<Branch>, path: &[usize], version: Version) -> Option<(StdArc<[u8]>, Arc<Branch>)> {
+fn split(node: &mut Arc<Branch>, path: &[usize], version: Version) -> Option<RightHalf> {
     let node = Arc::make_mut(node);
     let index = path[0];
     match &mut node.children {
@@ -420,7 +421,7 @@ fn split(node: &mut Arc<Branch>, path: &[usize], version: Version) -> Option<(St
                     node.live[index] = node.live[index] + added;
                     None
                 }
-                Some((separator, right)) => node.insert_branch(index, separator, right),
+                Some(right) => node.insert_branch(index, right),
             }
         }
     }
