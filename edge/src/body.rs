@@ -131,7 +131,7 @@ impl Body {
     /// Marks the body of a gRPC request from the network. The received part of an incomplete message counts towards the
     /// memory limit, because its reader must keep it until the client sends the rest.
     pub(crate) fn counting_partial_messages(self, memory: &RequestMemory, turns: &Arc<UploadTurns>) -> Body {
-        if let BodyKind::Ready { .. } = self.kind {
+        if self.is_ready() {
             return self;
         }
         let partial_message = PartialMessage {
@@ -150,6 +150,11 @@ impl Body {
             stream.widen_window((WIDE_WINDOW - NARROW_WINDOW) as usize);
         }
         self
+    }
+
+    /// Returns true if the whole body is in memory.
+    pub(crate) fn is_ready(&self) -> bool {
+        matches!(self.kind, BodyKind::Ready { .. })
     }
 
     /// The length of the data that is ready and has no memory permit.

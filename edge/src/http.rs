@@ -13,6 +13,7 @@ mod json_api;
 mod metadata;
 pub(crate) mod plain_response;
 mod probes;
+mod unread_body;
 mod websocket;
 
 use std::sync::Arc;
@@ -150,12 +151,16 @@ impl HttpHandler {
 
 /// Lets a router respond. Unless the body is [`StreamingResponse`], it is collected, so that the listener can account
 /// for its memory.
-pub async fn serve(router: &Router, request: Request) -> Response {
+pub async fn serve(router: &Router, mut request: Request) -> Response {
+    let request_body = unread_body::SharedBody::of(&mut request);
     let Ok(response) = router.clone().call(request).await;
     let (mut head, body) = response.into_parts();
     if head.extensions.get::<StreamingResponse>().is_some() {
         head.headers.remove(CONTENT_LENGTH);
         return Response::from_parts(head, Body::new(body));
+    }
+    if let Some(request_body) = request_body.filter(|_| !head.status.is_success()) {
+        request_body.discard_rest().await;
     }
     match to_bytes(body, usize::MAX).await {
         Ok(page) => Response::from_parts(head, Body::full(page)),
