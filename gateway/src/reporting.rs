@@ -104,10 +104,12 @@ impl Reporter {
             requests: 1,
             objects: actual.objects + u64::from(request.writes),
             bytes: request.bytes + actual.bytes,
-            queued: u64::from(!admitted.waits.total().is_zero()),
+            queued: u64::from(admitted.waits.was_queued()),
             refused: u64::from(refusal.is_some()),
         };
-        self.count(&admitted.policy.policy, request, sums, Some(duration));
+        // The lifetime of a stream and the wait for a lock say nothing about speed.
+        let latency = Some(duration).filter(|_| stream.is_none() && !request.rpc.waits_for_clients());
+        self.count(&admitted.policy.policy, request, sums, latency);
         match stream {
             Some(stream) => self.recorder.close(stream, ended, actual),
             None => {
@@ -127,7 +129,7 @@ impl Reporter {
             let client = admitted.client.name(&admitted.policy.policy.identity);
             self.report_refusal(client, admitted.rpc, admitted.key(), report);
         }
-        if stream.is_none() && duration >= self.slow && !request.rpc.waits_for_clients() {
+        if latency.is_some_and(|latency| latency >= self.slow) {
             self.log_slow_request(admitted, sums, duration, code);
         }
     }
@@ -220,6 +222,7 @@ impl Reporter {
             took_ms = milliseconds(duration),
             rate_wait_ms = milliseconds(admitted.waits.rate_waited()),
             seat_wait_ms = milliseconds(admitted.waits.seat_waited()),
+            memory_wait_ms = milliseconds(admitted.waits.memory_waited()),
             bytes = sums.bytes,
             objects = sums.objects,
             code = ?code,

@@ -16,6 +16,7 @@
 //! | it joins an equal list that waits | [`queue`] |
 //! | it is read in pages | [`page`], [`assembly`] |
 //! | it waits for other lists of its keys, and then for a seat for each page | [`queue`], `admission::flowcontrol` |
+//! | it waits for other lists if they would not fit into memory together | [`claim`] |
 //! | it is refused after it has waited too long | here, `admission::flowcontrol`, `admission::memory` |
 //!
 //! A member in this process is not asked for pages. It yields to other requests during a large read, and writes the
@@ -24,6 +25,7 @@
 //! If a list turns out to be small, the first page is the whole list, and nothing is lost.
 
 mod assembly;
+mod claim;
 mod page;
 mod queue;
 
@@ -38,11 +40,12 @@ use tokio::time::Instant;
 
 use self::{
     assembly::{AssembledList, ListAssembly},
+    claim::{MemoryClaim, MemoryClaims},
     queue::{ListQueue, QueueFull, RequestIdentity},
 };
 use super::{
     Admission,
-    memory::MemoryLimiter,
+    memory::{MemoryLimiter, RESPONSE_WINDOW},
     metrics::AdmissionMetrics,
     refusal::{Refusal, RefusalKind},
 };
@@ -81,6 +84,7 @@ pub(crate) struct PagedListLayer<S> {
     inner: Arc<S>,
     list_queue: Arc<ListQueue<SharedList>>,
     memory: MemoryLimiter,
+    claims: MemoryClaims,
     metrics: AdmissionMetrics,
 }
 
@@ -90,7 +94,8 @@ type SharedList = Result<Arc<AssembledList>, Arc<CallFailure>>;
 impl<S: Handler> PagedListLayer<S> {
     pub(crate) fn new(inner: S, admission: &Admission) -> PagedListLayer<S> {
         let (memory, metrics) = (admission.0.memory.clone(), admission.0.metrics.clone());
-        PagedListLayer { inner: Arc::new(inner), list_queue: Arc::default(), memory, metrics }
+        let claims = MemoryClaims::new(memory.total());
+        PagedListLayer { inner: Arc::new(inner), list_queue: Arc::default(), memory, claims, metrics }
     }
 
     /// The number of objects in the first page; `None` if the call is not to be read in pages.
@@ -148,6 +153,7 @@ impl<S: Handler> PagedListLayer<S> {
         let keys = summary.keys.first().expect("a list has keys").clone();
         let keys = (keys, admitted.class.level, admitted.token.filter(|_| admitted.client.user.is_none()));
         let identity = RequestIdentity::new(&head.headers, &call.message);
+        let wait_max = call.deadline.map_or(QUEUE_WAIT_MAX, |at| at.saturating_duration_since(Instant::now()) / 4);
         let reading = PagedRead {
             inner: Arc::clone(&self.inner),
             method: call.method,
@@ -157,8 +163,9 @@ impl<S: Handler> PagedListLayer<S> {
             range: summary.range.expect("a list is a range"),
             page,
             memory: self.memory.clone(),
+            claim: self.claims.empty_claim(admitted.class.level),
+            claim_wait_max: wait_max.max(MEMORY_WAIT_MAX),
         };
-        let wait_max = call.deadline.map_or(QUEUE_WAIT_MAX, |at| at.saturating_duration_since(Instant::now()) / 4);
         let list =
             self.list_queue.take(keys, identity, reading.read().boxed(), wait_max, || self.metrics.joined_lists.inc());
         match list.await {
@@ -201,14 +208,16 @@ struct PagedRead<S> {
     /// Objects in the first page.
     page: u64,
     memory: MemoryLimiter,
+    claim: MemoryClaim,
+    claim_wait_max: Duration,
 }
 
 impl<S: Handler> PagedRead<S> {
-    async fn read(self) -> SharedList {
+    async fn read(mut self) -> SharedList {
         let mut objects = self.page;
         for _ in 0..ATTEMPTS {
             match self.attempt(objects).await {
-                Ok(Some(list)) => return Ok(Arc::new(list)),
+                Ok(Some(list)) => return Ok(Arc::new(list.with_claim(self.claim))),
                 // The revision was compacted in the meantime.
                 Ok(None) => objects = (objects * 4).min(PAGE_OBJECTS_MAX),
                 Err(failure) => return Err(Arc::new(failure)),
@@ -218,17 +227,16 @@ impl<S: Handler> PagedRead<S> {
     }
 
     /// Reads all pages. Returns `None` if their revision was compacted before the end.
-    async fn attempt(&self, mut objects: u64) -> Result<Option<AssembledList>, CallFailure> {
+    async fn attempt(&mut self, mut objects: u64) -> Result<Option<AssembledList>, CallFailure> {
         let limit = limit(self.range);
-        // For etcd, a negative revision is the current one, too.
-        let mut assembly = ListAssembly::new(self.memory.empty_reservation(), self.range.revision.max(0));
+        let mut assembly = self.empty_assembly();
         let mut linearizable = None;
         loop {
             let left = limit - assembly.objects();
             let request =
                 page::request(linearizable.as_ref().unwrap_or(&self.message), assembly.next(), objects.min(left));
             let response = self.inner.handle(self.call(request)).boxed().await?;
-            let message = match page::read(response, assembly.reserved(), MEMORY_WAIT_MAX).await? {
+            let message = match page::read(response, assembly.reserved(), &self.admitted.waits).await? {
                 Ok(message) => message,
                 Err(status) if assembly.was_compacted_meanwhile(&status) => return Ok(None),
                 // A serializable list has reached a member that lags.
@@ -245,7 +253,21 @@ impl<S: Handler> PagedRead<S> {
             if !assembly.has_more() || assembly.objects() >= limit {
                 return Ok(Some(assembly.finish()));
             }
+            // The response of each page has a reservation too.
+            let expected = assembly.expected_bytes(limit).saturating_add(RESPONSE_WINDOW);
+            if !self.claim.try_set(expected) {
+                // The list begins again after the wait, because its pages would take memory from the lists that run.
+                assembly = self.empty_assembly();
+                if self.admitted.waits.memory(self.claim.wait_for(expected, self.claim_wait_max)).await.is_err() {
+                    return Ok(Some(AssembledList::status(page::status_of(&Refusal::no_memory()))));
+                }
+            }
         }
+    }
+
+    fn empty_assembly(&self) -> ListAssembly {
+        // For etcd, a negative revision is the current one, too.
+        ListAssembly::new(self.memory.empty_reservation(), self.range.revision.max(0))
     }
 
     fn call(&self, frame: Bytes) -> Box<Call> {

@@ -15,7 +15,10 @@ use forebay_proto::{KeyRange, etcdserverpb::TxnRequest};
 use prost::Message as _;
 
 use super::summary::{RangeSummary, RequestSummary};
-use crate::admission::{active_policy::ActivePolicy, identity::TokenId};
+use crate::{
+    admission::{active_policy::ActivePolicy, identity::TokenId},
+    clock::now,
+};
 
 /// Facts about an admitted request. They travel with the request in its [`Call`](crate::request::call::Call).
 pub(crate) struct AdmittedRequest {
@@ -93,6 +96,8 @@ pub(crate) struct WaitTimes {
     rate: AtomicU64,
     /// Waiting time for seats, in microseconds. For a list in pages, the sum of all pages.
     seat: AtomicU64,
+    /// Waiting time for the memory of the response, in microseconds.
+    memory: AtomicU64,
 }
 
 impl WaitTimes {
@@ -104,8 +109,17 @@ impl WaitTimes {
         add(&self.seat, waited);
     }
 
-    pub(crate) fn total(&self) -> Duration {
-        self.rate_waited() + self.seat_waited()
+    /// Awaits a reservation of memory, and counts its time.
+    pub(crate) async fn memory<T>(&self, reserving: impl Future<Output = T>) -> T {
+        let began = now();
+        let reserved = reserving.await;
+        add(&self.memory, now() - began);
+        reserved
+    }
+
+    /// Returns true if the request has waited for a rate or a seat.
+    pub(crate) fn was_queued(&self) -> bool {
+        !(self.rate_waited() + self.seat_waited()).is_zero()
     }
 
     pub(crate) fn rate_waited(&self) -> Duration {
@@ -114,6 +128,10 @@ impl WaitTimes {
 
     pub(crate) fn seat_waited(&self) -> Duration {
         Duration::from_micros(self.seat.load(Ordering::Relaxed))
+    }
+
+    pub(crate) fn memory_waited(&self) -> Duration {
+        Duration::from_micros(self.memory.load(Ordering::Relaxed))
     }
 }
 

@@ -151,7 +151,7 @@ impl<S> SeatLayer<S> {
         let mut reserved = None;
         if self.reserves_memory(admitted) {
             let reserved = reserved.insert(shared.memory.empty_reservation());
-            if reserved.grow(response_memory(admitted), wait_max).boxed().await.is_err() {
+            if admitted.waits.memory(reserved.grow(response_memory(admitted), wait_max)).boxed().await.is_err() {
                 return Err(Refusal::no_memory().response());
             }
             began = now();

@@ -17,7 +17,10 @@ use http_body::Frame;
 use prost::encoding;
 use tonic::Status;
 
-use super::page::{Page, PageStart};
+use super::{
+    claim::MemoryClaim,
+    page::{Page, PageStart},
+};
 use crate::{admission::memory::MemoryReservation, request::call::CallFailure, response};
 
 /// The pages that were read so far.
@@ -29,6 +32,9 @@ pub(super) struct ListAssembly {
     around: Option<(Bytes, Bytes)>,
     records: Vec<Bytes>,
     objects: u64,
+    bytes: u64,
+    /// The number of objects in the whole range, from the first page.
+    count: u64,
     more: bool,
     /// The start of the next page.
     next: Option<PageStart>,
@@ -37,7 +43,17 @@ pub(super) struct ListAssembly {
 impl ListAssembly {
     pub(super) fn new(reserved: MemoryReservation, revision: i64) -> ListAssembly {
         let records = Vec::new();
-        ListAssembly { reserved, revision, around: None, records, objects: 0, more: false, next: None }
+        ListAssembly {
+            reserved,
+            revision,
+            around: None,
+            records,
+            objects: 0,
+            bytes: 0,
+            count: 0,
+            more: false,
+            next: None,
+        }
     }
 
     pub(super) fn reserved(&mut self) -> &mut MemoryReservation {
@@ -67,6 +83,12 @@ impl ListAssembly {
         self.more
     }
 
+    /// Estimates the size of a list of at most `limit` objects from the pages so far.
+    pub(super) fn expected_bytes(&self, limit: u64) -> usize {
+        let bytes = (self.bytes / self.objects.max(1)).saturating_mul(self.count.min(limit));
+        usize::try_from(bytes).unwrap_or(usize::MAX)
+    }
+
     pub(super) fn add(&mut self, page: Page) {
         let revision = match (&self.next, self.revision) {
             (Some(start), _) => start.revision,
@@ -78,6 +100,8 @@ impl ListAssembly {
         key.put_u8(0);
         self.next = Some(PageStart { key: key.freeze(), revision });
         self.objects += page.objects;
+        self.bytes += page.bytes();
+        self.count = self.count.max(page.count);
         // An empty page that announces more objects would be requested again without end.
         self.more = page.more && page.objects > 0;
         self.around.get_or_insert((page.before, page.after));
@@ -103,7 +127,12 @@ impl ListAssembly {
         pieces.extend(self.records);
         pieces.push(tail.freeze());
         pieces.retain(|piece| !piece.is_empty());
-        AssembledList { pieces, trailers: grpc::trailers(&Status::ok("")), _reserved: Some(self.reserved) }
+        AssembledList {
+            pieces,
+            trailers: grpc::trailers(&Status::ok("")),
+            _reserved: Some(self.reserved),
+            _claim: None,
+        }
     }
 }
 
@@ -113,12 +142,19 @@ pub(super) struct AssembledList {
     trailers: HeaderMap,
     /// Kept until the last client has received the response.
     _reserved: Option<MemoryReservation>,
+    _claim: Option<MemoryClaim>,
 }
 
 impl AssembledList {
     /// A status that the upstream returned instead of a page.
     pub(super) fn status(status: HeaderMap) -> AssembledList {
-        AssembledList { pieces: Vec::new(), trailers: status, _reserved: None }
+        AssembledList { pieces: Vec::new(), trailers: status, _reserved: None, _claim: None }
+    }
+
+    /// Keeps a claim of the real size for as long as the memory is in use.
+    pub(super) fn with_claim(self, mut claim: MemoryClaim) -> AssembledList {
+        claim.try_set(self.pieces.iter().map(Bytes::len).sum());
+        AssembledList { _claim: Some(claim), ..self }
     }
 
     /// The response is too large for a gRPC message. etcd's server returns the same error.

@@ -1,7 +1,5 @@
 //! One page of a list: builds its request from the client's request, and splits its response without decoding it.
 
-use std::time::Duration;
-
 use bytes::{BufMut as _, Bytes, BytesMut};
 use forebay_edge::{
     Response,
@@ -11,13 +9,14 @@ use http::HeaderMap;
 use http_body_util::BodyExt as _;
 use prost::encoding;
 
+use super::MEMORY_WAIT_MAX;
 use crate::{
     admission::{
         memory::{MemoryReservation, OutOfMemory, RESPONSE_WINDOW},
         refusal::Refusal,
     },
     protobuf::{FieldValue, fields, next_field},
-    request::call::CallFailure,
+    request::{admitted::WaitTimes, call::CallFailure},
 };
 
 /// The start of a page.
@@ -56,7 +55,7 @@ pub(super) fn linearizable(message: &Bytes) -> Bytes {
 pub(super) async fn read(
     response: Box<Response>,
     reserved: &mut MemoryReservation,
-    wait_max: Duration,
+    waits: &WaitTimes,
 ) -> Result<Result<Bytes, HeaderMap>, CallFailure> {
     let (head, mut body) = response.into_parts();
     if grpc::code(&head.headers).is_some() {
@@ -94,7 +93,7 @@ pub(super) async fn read(
             if let Some(limit) = reserved.exceeded_limit(len + RESPONSE_WINDOW) {
                 return Ok(Err(status_of(&Refusal::list_too_large(limit))));
             }
-            if let Err(OutOfMemory) = reserved.grow(len, wait_max).await {
+            if let Err(OutOfMemory) = waits.memory(reserved.grow(len, MEMORY_WAIT_MAX)).await {
                 return Ok(Err(status_of(&Refusal::no_memory())));
             }
             let mut whole = BytesMut::with_capacity(len);
@@ -104,7 +103,7 @@ pub(super) async fn read(
     }
 }
 
-fn status_of(refusal: &Refusal) -> HeaderMap {
+pub(super) fn status_of(refusal: &Refusal) -> HeaderMap {
     refusal.response().into_parts().0.headers
 }
 

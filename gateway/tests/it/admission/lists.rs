@@ -58,6 +58,41 @@ async fn a_list_above_the_memory_limit_is_refused_without_a_wait_or_a_reason_to_
     assert!(began.elapsed() < Duration::from_secs(1) && !refused.headers.contains_key("grpc-retry-pushback-ms"));
 }
 
+/// A list of all keys that shares its queue with no list of another `number`.
+fn list_with_own_end(number: u8) -> RangeRequest {
+    RangeRequest { range_end: vec![0xff, number].into(), ..list() }
+}
+
+#[tokio::test(start_paused = true)]
+async fn lists_that_do_not_fit_into_memory_together_take_turns() {
+    let setup = Setup::new(Store::new(4_000, 10_000, Duration::from_millis(20)), Policy::builtin());
+    let objects = async |list: RangeRequest| {
+        let answer = setup.call(request(RANGE, list.encode_to_vec())).await;
+        assert_eq!(answer.status(), (0, String::new()));
+        RangeResponse::decode(answer.messages[0].clone()).unwrap().kvs.len()
+    };
+    assert_eq!(join_all((0..4).map(list_with_own_end).map(objects)).await, [4_000; 4]);
+    let small = |number| RangeRequest { limit: 300, ..list_with_own_end(number) };
+    assert_eq!(join_all((0..60).map(small).map(objects)).await, [300; 60]);
+    assert_eq!(setup.metric("forebay_admission_refused_total"), 0.0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_list_whose_turn_does_not_come_is_refused_after_one_page_and_delays_no_small_one() {
+    let setup = Setup::new(Store::new(40_000, 1_000, Duration::from_secs(1)), Policy::builtin());
+    let timed = async |after: u64, list: RangeRequest| {
+        tokio::time::sleep(Duration::from_secs(after)).await;
+        let began = Instant::now();
+        let answer = setup.call(within(request(RANGE, list.encode_to_vec()), Duration::from_secs(80))).await;
+        (answer.status().0, began.elapsed().as_secs())
+    };
+    let small = RangeRequest { limit: 3_000, ..list_with_own_end(2) };
+    let (first, second, small) =
+        tokio::join!(timed(0, list_with_own_end(0)), timed(2, list_with_own_end(1)), timed(5, small));
+    assert_eq!((first.0, second), (0, (EXHAUSTED, 21)), "a page, and a quarter of the deadline");
+    assert!(small.0 == 0 && small.1 <= 4, "{small:?}");
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_list_that_is_known_to_be_small_passes_as_it_came() {
     let setup = Setup::new(Store::new(10, 100, Duration::ZERO), Policy::builtin());

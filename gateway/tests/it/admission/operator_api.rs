@@ -87,3 +87,18 @@ async fn changing_the_mode_of_a_rule_needs_the_admin_token() {
         assert_eq!((status, five["mode"].as_str()), (200, Some(mode)));
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn the_wait_for_a_lock_is_not_shown_as_latency() {
+    let setup = Setup::new(Store::new(0, 0, Duration::from_secs(1)), Policy::builtin());
+    let lock = forebay_proto::v3lockpb::LockRequest { name: "l".into(), lease: 1 };
+    tokio::join!(setup.call(request("/v3lockpb.Lock/Lock", lock.encode_to_vec())), setup.call(put("k", 1)));
+    let _ = time::timeout(Duration::from_secs(5), setup.gateway.admission().run(None)).await;
+    let top = page(&setup.gateway, "top").await.collect().await.unwrap().to_bytes();
+    let top: serde_json::Value = serde_json::from_slice(&top).unwrap();
+    let has_latency = |rpc: &str| {
+        let row = top["rows"].as_array().unwrap().iter().find(|row| row["rpc"] == rpc);
+        row.map(|row| !row["p99Micros"].is_null())
+    };
+    assert_eq!(["Lock", "Put"].map(has_latency), [Some(false), Some(true)], "{top}");
+}
