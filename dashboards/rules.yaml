@@ -83,12 +83,13 @@ groups:
           description: '{{ $labels.instance }} has no connection to any of its endpoints. Its clients are told UNAVAILABLE.'
           runbook_url: https://github.com/forebay/forebay/blob/main/dashboards/RUNBOOKS.md#forebayupstreamunreachable
       - alert: ForebayRequestsSlow
-        expr: instance:forebay_request_duration_seconds:p99_rate5m > 1
+        # The limit of a bucket. With 1, calls of 0.6 s would count as slow.
+        expr: instance:forebay_request_duration_seconds:p99_rate5m > 1.024
         for: 10m
         labels: {severity: warning}
         annotations:
           summary: Clients wait long for their answers.
-          description: '{{ $labels.instance }}: 99 % of unary calls take up to {{ $value | humanizeDuration }}.'
+          description: '{{ $labels.instance }}: the slowest 1 % of unary calls take about {{ $value | humanizeDuration }} or longer.'
           runbook_url: https://github.com/forebay/forebay/blob/main/dashboards/RUNBOOKS.md#forebayrequestsslow
       - alert: ForebayMemoryNearlyFull
         expr: instance:forebay_memory_held:ratio > 0.9
@@ -98,6 +99,15 @@ groups:
           summary: A gateway holds nearly as much of requests and answers as it may.
           description: '{{ $labels.instance }} holds {{ $value | humanizePercentage }} of --memory-limit. New requests wait, and then are refused.'
           runbook_url: https://github.com/forebay/forebay/blob/main/dashboards/RUNBOOKS.md#forebaymemorynearlyfull
+      - alert: ForebayRefusesForMemory
+        # The memory of a list is freed when it is refused, so ForebayMemoryNearlyFull stays quiet.
+        expr: sum without (rule, reason) (increase(forebay_admission_refused_total{reason="memory"}[5m])) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: A gateway refuses requests for lack of memory.
+          description: '{{ $labels.instance }} has refused {{ $value | printf "%.0f" }} requests in five minutes because of its --memory-limit.'
+          runbook_url: https://github.com/forebay/forebay/blob/main/dashboards/RUNBOOKS.md#forebayrefusesformemory
 
   - name: forebay-policy
     rules:

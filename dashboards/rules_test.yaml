@@ -47,6 +47,12 @@ tests:
         values: '0+1x40'
       - series: 'forebay_gateway_request_duration_seconds_bucket{instance="g2", job="forebay", method="v3lockpb.Lock/Lock", le="+Inf"}'
         values: '0+100x40'
+      - series: 'forebay_gateway_request_duration_seconds_bucket{instance="g3", job="forebay", method="KV/Range", le="0.512"}'
+        values: '0x40'
+      - series: 'forebay_gateway_request_duration_seconds_bucket{instance="g3", job="forebay", method="KV/Range", le="1.024"}'
+        values: '0+100x40'
+      - series: 'forebay_gateway_request_duration_seconds_bucket{instance="g3", job="forebay", method="KV/Range", le="+Inf"}'
+        values: '0+100x40'
     alert_rule_test:
       - eval_time: 5m
         alertname: ForebayRequestsSlow
@@ -56,7 +62,7 @@ tests:
           - exp_labels: {instance: g1, job: forebay, severity: warning}
             exp_annotations:
               summary: Clients wait long for their answers.
-              description: 'g1: 99 % of unary calls take up to 2.038s.'
+              description: 'g1: the slowest 1 % of unary calls take about 2.038s or longer.'
               runbook_url: https://github.com/forebay/forebay/blob/main/dashboards/RUNBOOKS.md#forebayrequestsslow
   - interval: 1m
     input_series:
@@ -75,6 +81,23 @@ tests:
               summary: A gateway holds nearly as much of requests and answers as it may.
               description: 'g1 holds 95% of --memory-limit. New requests wait, and then are refused.'
               runbook_url: https://github.com/forebay/forebay/blob/main/dashboards/RUNBOOKS.md#forebaymemorynearlyfull
+  - interval: 1m
+    input_series:
+      - series: 'forebay_admission_refused_total{instance="g1", job="forebay", rule="memory-limit", reason="memory"}'
+        values: '0+2x40'
+      - series: 'forebay_admission_refused_total{instance="g2", job="forebay", rule="lists", reason="requests"}'
+        values: '0+2x40'
+    alert_rule_test:
+      - eval_time: 5m
+        alertname: ForebayRefusesForMemory
+      - eval_time: 30m
+        alertname: ForebayRefusesForMemory
+        exp_alerts:
+          - exp_labels: {instance: g1, job: forebay, severity: warning}
+            exp_annotations:
+              summary: A gateway refuses requests for lack of memory.
+              description: g1 has refused 10 requests in five minutes because of its --memory-limit.
+              runbook_url: https://github.com/forebay/forebay/blob/main/dashboards/RUNBOOKS.md#forebayrefusesformemory
   - interval: 1m
     input_series:
       - series: 'forebay_admission_refused_total{instance="g1", job="forebay", rule="lists", reason="requests"}'

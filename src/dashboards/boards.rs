@@ -188,9 +188,9 @@ const CLIENTS: Board = Board {
                     "sum by (code) (rate(forebay_gateway_requests_total{@}[$__rate_interval]))", "{{code}}")],
                     "What clients were told."),
                 lines("Latency of unary calls", "s", &[
-                    q("histogram_quantile(0.5, sum by (le) (rate(forebay_gateway_request_duration_seconds_bucket{@}[$__rate_interval])))", "p50"),
-                    q("histogram_quantile(0.99, sum by (le) (rate(forebay_gateway_request_duration_seconds_bucket{@}[$__rate_interval])))", "p99")],
-                    "From a call's arrival to its status, whoever answered it.").high(0.1, 1.0),
+                    q(r#"histogram_quantile(0.5, sum by (le) (rate(forebay_gateway_request_duration_seconds_bucket{@,method!~".*/(Lock|Campaign)"}[$__rate_interval])))"#, "p50"),
+                    q(r#"histogram_quantile(0.99, sum by (le) (rate(forebay_gateway_request_duration_seconds_bucket{@,method!~".*/(Lock|Campaign)"}[$__rate_interval])))"#, "p99")],
+                    "From a call's arrival to its status, whoever answered it. Waits for locks and elections are left out.").high(0.1, 1.0),
                 lines("In flight", "none", &[q("sum by (instance) (forebay_gateway_requests_in_flight{@})", "{{instance}}")],
                     "Calls that have begun and not ended, streams included."),
                 lines("Endings that the gateway decided", "reqps", &[q(
