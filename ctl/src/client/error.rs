@@ -78,7 +78,11 @@ impl Error {
         use forebay_proto::Error as Known;
         let text = match self {
             Error::Deadline { because: Some(because) } => {
-                return Some(format!("{because}\nIs a member running there? --endpoints names others."));
+                let next = match because.to_lowercase().contains("certificate") {
+                    true => "--cert and --key name your certificate, and --cacert names the CA of the server.",
+                    false => "Is a member running there? --endpoints names others.",
+                };
+                return Some(format!("{because}\n{next}"));
             }
             Error::Broken(why) => {
                 return Some(format!("{why}\nThe server may have done it nevertheless: look before you do it again."));
@@ -97,7 +101,10 @@ impl Error {
             (Known::UserEmpty, "Users are on in this cluster: say who you are with --user NAME."),
             (Known::InvalidAuthToken, "Users are on in this cluster: say who you are with --user NAME."),
             (Known::AuthFailed, "Name or password is wrong. `user list` as root shows the names."),
-            (Known::PermissionDenied, "`user get NAME --detail` as root shows what a user may do."),
+            (
+                Known::PermissionDenied,
+                "`user get NAME --detail` as root shows what a user may do. Through a gateway, use --user.",
+            ),
             (Known::NoSpace, "Make room: compaction REVISION, defrag --cluster, then alarm disarm."),
             (Known::Compacted, "That revision is gone. Without --rev you get what there is now."),
             (Known::FutureRev, "`endpoint status -w json` shows the revision that the cluster is at."),

@@ -459,7 +459,12 @@ impl MirrorFeed {
             self.list(present).await?;
         }
         let mirror = self.mirror.as_ref().expect("the mirror was just filled");
-        tracing::info!(revision = present, bytes = mirror.bytes(), "the mirror is filled");
+        tracing::info!(
+            revision = mirror.revision(),
+            bytes = mirror.bytes(),
+            catches_up_to = present,
+            "the mirror is filled"
+        );
         if self.scope == MirrorScope::Reduced {
             tracing::warn!("only the keys under --mirror-prefix are mirrored, because all keys did not fit");
         }

@@ -27,11 +27,20 @@ pub(super) fn mirror(facts: &Facts) -> Option<Finding> {
     });
     let (endpoint, page, lag) = mirrors.max_by(|a, b| a.2.total_cmp(&b.2))?;
     let (url, upstream) = (&endpoint.url, endpoint.upstream());
-    let has_file_failed = (page.samples("forebay_mirror_rebuilds_total"))
-        .any(|(labels, rebuilds)| labels.get("reason") == "file" && rebuilds > 0.0);
+    let was_rebuilt_for = |reason: &str| {
+        let mut rebuilds = page.samples("forebay_mirror_rebuilds_total");
+        rebuilds.any(|(labels, count)| labels.get("reason") == reason && count > 0.0)
+    };
     let evidence = match lag {
-        f64::INFINITY if has_file_failed && page.sum("forebay_mirror_file_bytes") == Some(0.0) => {
+        f64::INFINITY if was_rebuilt_for("file") && page.sum("forebay_mirror_file_bytes") == Some(0.0) => {
             format!("{url} has no mirror now. Its file has failed before, so also check the disk of its --data-dir")
+        }
+        f64::INFINITY if was_rebuilt_for("too_large") => format!(
+            "{url} has no mirror now. The keys have not fit before: raise --mirror-max-bytes, or add --data-dir or \
+             --mirror-prefix"
+        ),
+        f64::INFINITY if was_rebuilt_for("unauthorised") => {
+            format!("{url} has no mirror now. It was denied access before, so also check its --upstream-user")
         }
         f64::INFINITY => format!("{url} has no mirror now: the members answer every read"),
         lag if lag > LAG_SECONDS_MAX => {

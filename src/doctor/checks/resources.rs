@@ -205,27 +205,15 @@ pub(super) fn memory(facts: &Facts) -> Option<Finding> {
     let space_quota = endpoint.status.as_ref().and_then(|status| quota(endpoint, status));
     let may_fill_first = is_smaller && space_quota.is_none_or(|quota| quota as f64 * 3.0 > limit);
     let (url, limit) = (&endpoint.url, bytes(limit));
-    let gauge = |name| endpoint.page.as_ref().and_then(|page| page.sum(name)).unwrap_or(0.0);
-    let (keys, leases) = (gauge("etcd_debugging_mvcc_keys_total"), gauge("forebay_server_leases"));
-    let watchers = gauge("etcd_debugging_mvcc_watcher_total");
-    let revision = statuses(facts).map(|(_, status)| status.revision).max().unwrap_or(0);
-    // A lease takes about twice the memory of a small version, and a watcher three times.
-    let versions = keys.max(revision as f64 - gauge("etcd_debugging_mvcc_compact_revision"));
-    let (of_leases, of_watchers) = (2.0 * leases, 3.0 * watchers);
+    let content = MemoryContent::of(facts, endpoint);
     let (advice, next) = if is_smaller {
         let highest = bytes(highest);
         let advice = format!("it must store what the others accept, so raise its --memory-limit to their {highest}");
         (advice, on_host(host(url), "grep MemTotal /proc/meminfo"))
-    } else if of_watchers > versions.max(of_leases) {
-        ("watchers and connections take memory too".to_owned(), on_host(host(url), "ss -tn state established"))
-    } else if of_leases > versions {
-        let advice = "stop the client that grants the leases, and revoke them or let them expire";
-        (advice.to_owned(), facts.access.ctl(url, "lease list") + " | head")
     } else {
-        let advice = "a compaction frees only deleted keys and old versions. If that is not enough, delete a tenth of \
-                      the keys at a time, or raise --memory-limit";
-        (advice.to_owned(), ctl_at_voters(facts, &format!("compact --physical {revision} {PATIENT}")))
+        content.advice(facts, url)
     };
+    let MemoryContent { keys, leases, watchers, .. } = content;
     let content = format!("It has {keys:.0} keys, {leases:.0} leases and {watchers:.0} watchers; {advice}");
     Some(if failures > 0.0 {
         let evidence = format!(
@@ -244,6 +232,47 @@ pub(super) fn memory(facts: &Facts) -> Option<Finding> {
     })
 }
 
+/// The numbers of the things that fill a member's memory.
+struct MemoryContent {
+    keys: f64,
+    versions: f64,
+    leases: f64,
+    watchers: f64,
+    revision: u64,
+}
+
+impl MemoryContent {
+    fn of(facts: &Facts, endpoint: &Endpoint) -> Self {
+        let gauge = |name| endpoint.page.as_ref().and_then(|page| page.sum(name)).unwrap_or(0.0);
+        let keys = gauge("etcd_debugging_mvcc_keys_total");
+        let revision = statuses(facts).map(|(_, status)| status.revision).max().unwrap_or(0);
+        MemoryContent {
+            keys,
+            versions: keys.max(revision as f64 - gauge("etcd_debugging_mvcc_compact_revision")),
+            leases: gauge("forebay_server_leases"),
+            watchers: gauge("etcd_debugging_mvcc_watcher_total"),
+            revision,
+        }
+    }
+
+    /// Returns how to free the largest part, and a command to begin with.
+    fn advice(&self, facts: &Facts, url: &str) -> (String, String) {
+        // A lease takes about twice the memory of a small version, and a watcher three times.
+        let (of_leases, of_watchers) = (2.0 * self.leases, 3.0 * self.watchers);
+        let (advice, next) = if of_watchers > self.versions.max(of_leases) {
+            ("watchers and connections take memory too", on_host(host(url), "ss -tn state established"))
+        } else if of_leases > self.versions {
+            let advice = "stop the client that grants the leases, and revoke them or let them expire";
+            (advice, facts.access.ctl(url, "lease list") + " | head")
+        } else {
+            let advice = "a compaction frees only deleted keys and old versions. If that is not enough, delete a tenth \
+                          of the keys at a time, or raise --memory-limit";
+            (advice, ctl_at_voters(facts, &format!("compact --physical {} {PATIENT}", self.revision)))
+        };
+        (advice.to_owned(), next)
+    }
+}
+
 /// Checks the latency of reads.
 pub(super) fn latency(facts: &Facts) -> Option<Finding> {
     let slowest = facts.endpoints.iter().filter_map(|endpoint| Some((endpoint, *endpoint.reads.last()?)));
@@ -255,8 +284,8 @@ pub(super) fn latency(facts: &Facts) -> Option<Finding> {
         format_duration(half),
         format_duration(most)
     );
-    let rules = endpoint.policy.iter().filter_map(|policy| policy["rules"].as_array());
-    let may_be_limited = rules.flatten().any(|rule| rule["builtIn"] == false);
+    let delayed = endpoint.page.as_ref().and_then(|page| page.sum("forebay_admission_rate_wait_seconds_count"));
+    let may_be_limited = delayed.is_some_and(|requests| requests > 0.0);
     let slow =
         if may_be_limited { format!("{evidence}; a rule of its policy may delay them") } else { evidence.clone() };
     let next = facts.access.metrics(&endpoint.url, "^(etcd_disk|etcd_network_peer|forebay_gateway).*_(sum|count)");

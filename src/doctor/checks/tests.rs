@@ -340,6 +340,10 @@ fn a_mirror_that_lags_or_is_missing_is_found() {
     assert_eq!(found(0, 0.0, 9).verdict, CheckStatus::Warn);
     let failed = mirror(0, 0.0, 9) + "forebay_mirror_rebuilds_total{reason=\"file\"} 2\nforebay_mirror_file_bytes 0\n";
     assert!(found_by_gateway("mirror", gateway_page([2, 2, 2], &failed)).evidence.contains("--data-dir"));
+    for (reason, flag) in [("too_large", "--mirror-max-bytes"), ("unauthorised", "--upstream-user")] {
+        let failed = format!("{}forebay_mirror_rebuilds_total{{reason=\"{reason}\"}} 1\n", mirror(0, 0.0, 9));
+        assert!(found_by_gateway("mirror", gateway_page([2, 2, 2], &failed)).evidence.contains(flag), "{reason}");
+    }
     let mut facts = healthy_cluster();
     facts.endpoints[0].page = Some(gateway_page([2, 2, 2], &mirror(0, 0.0, 0)));
     assert!(examine(&facts).iter().all(|finding| finding.check != "mirror"), "--mirror=off is no problem");
@@ -456,6 +460,14 @@ fn slow_reads_disks_networks_and_machines_are_found() {
         let text = text.to_owned();
         move |facts: &mut Facts| facts.endpoints[0].page = Some(MetricsPage::parse(&text))
     };
+    let blames_the_policy = |delayed: u32| {
+        let finding = found("latency", |facts| {
+            reads(Duration::from_millis(300))(facts);
+            page(&format!("forebay_admission_rate_wait_seconds_count {delayed}\n"))(facts);
+        });
+        finding.evidence.contains("policy")
+    };
+    assert_eq!([0, 5].map(blames_the_policy), [false, true]);
     let fsync = |bound: &str| {
         format!(
             "etcd_disk_wal_fsync_duration_seconds_bucket{{le=\"{bound}\"}} 9\netcd_disk_wal_fsync_duration_seconds_bucket{{le=\"+Inf\"}} 9\n"

@@ -17,7 +17,7 @@ pub(crate) enum FeedError {
     #[error("a request to the upstream failed: {0}")]
     Unreachable(Status),
     /// The upstream requires a user and the gateway has none, or its user may not read the mirrored keys.
-    #[error("the upstream denies the gateway read access: {0}")]
+    #[error("the upstream denies the gateway read access ({}); --upstream-user must be able to read all mirrored keys", .0.message())]
     Unauthorised(Status),
     /// A limit of the upstream keeps refusing the mirror's watch.
     #[error("the upstream keeps refusing the mirror's watch: {0}")]

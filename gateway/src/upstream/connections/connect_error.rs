@@ -55,7 +55,9 @@ pub enum ConnectError {
     #[error("the endpoint speaks HTTP/1.1 and not gRPC: name a client URL of etcd")]
     SpeaksHttp1,
     /// The endpoint accepts connections and closes them.
-    #[error("it closes connections before it answers: is it a proxy without a member behind it?")]
+    #[error(
+        "it closes connections before it answers: is it a proxy without a member behind it, or has it revoked --cert?"
+    )]
     Closes,
     /// The endpoint accepts connections and never responds.
     #[error("it accepts connections and does not answer")]
