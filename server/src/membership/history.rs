@@ -12,8 +12,8 @@
 //! | members have no client URLs | etcd 3.5.1, for members that existed before it joined |
 //! | a member is removed by an entry after the file's index | etcd 3.4, which saves that index only with keys |
 //!
-//! Later patch releases of 3.5 repair promotions and restores. This module repairs all of them, when a member starts with
-//! such a file and when it receives one from its leader.
+//! Later patch releases of 3.5 repair promotions and restores. This module repairs all of them, when a member starts
+//! with such a file and when it receives one from its leader.
 
 use bytes::Bytes;
 use forebay_proto::{

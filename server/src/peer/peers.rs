@@ -89,7 +89,7 @@ impl Network {
                 remote_member_id = id_text(id),
                 remote_member_version = %release,
                 upgrade_to = upgrade_of(release).map(tracing::field::display),
-                "members can diverge, because this peer's release {}",
+                "this peer's release has known faults, so members can diverge. It {}",
                 faults.join("; ")
             );
         }
