@@ -500,8 +500,8 @@ mod tests {
 
     use super::*;
 
-    fn backend_in(dir: &std::path::Path) -> Backend {
-        let db = Db::open(dir.join("db"), db::Options { sync: false, ..db::Options::default() }).unwrap();
+    fn backend_in(dir: &std::path::Path, options: db::Options) -> Backend {
+        let db = Db::open(dir.join("db"), options).unwrap();
         let mut txn = db.begin_write().unwrap();
         schema::create(&mut txn).and_then(|()| txn.commit()).unwrap();
         let interval = CommitInterval { interval: IDLE, limit: 100, bytes_max: usize::MAX };
@@ -512,7 +512,7 @@ mod tests {
     fn the_wait_for_another_writer_is_not_part_of_the_commit_duration() {
         const WAIT: Duration = Duration::from_secs(1);
         let dir = tempfile::tempdir().unwrap();
-        let backend = backend_in(dir.path());
+        let backend = backend_in(dir.path(), db::Options { sync: false, ..db::Options::default() });
         thread::scope(|scope| {
             let _other_writer = backend.db().begin_write().unwrap();
             backend.add([BackendOp::Put(schema::lease(&Lease::default()))], 1, 1);
@@ -526,7 +526,7 @@ mod tests {
     #[test]
     fn a_snapshot_waits_for_no_commit_and_has_exactly_the_changes_before_it() {
         let dir = tempfile::tempdir().unwrap();
-        let backend = backend_in(dir.path());
+        let backend = backend_in(dir.path(), db::Options::default());
         let grant =
             |id: i64| backend.add([BackendOp::Put(schema::lease(&Lease { id, ..Default::default() }))], id as u64, 1);
         let content = |db: &Db| {
