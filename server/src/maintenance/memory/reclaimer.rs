@@ -38,6 +38,9 @@ const PAUSE_MIN: Duration = Duration::from_millis(20);
 const RELEASE_FOR: Duration = Duration::from_secs(10);
 /// The part of the limit that keys must have given up before it is worth moving all others.
 const EVACUATE_PERCENT: u64 = 3;
+/// Evacuations also begin for this long after memory was short. An operator deletes keys in several steps, and the
+/// first one may already end the shortage.
+const EVACUATE_FOR: Duration = Duration::from_secs(60);
 /// The part of the limit that a pass of an evacuation may copy while memory is short. Each pass walks all keys.
 const PASS_PERCENT: u64 = 2;
 
@@ -59,6 +62,8 @@ pub(super) struct Reclaimer {
     used_then: u64,
     /// The most memory that keys have taken since the last evacuation.
     keys_peak: u64,
+    /// The last time that memory was short even after an eviction.
+    short_at: Option<Instant>,
     /// The stripes that an evacuation has still to visit, modulo [`STRIPES`].
     unmoved: Range<usize>,
     pressure: PressureTracker,
@@ -87,6 +92,7 @@ impl Reclaimer {
             reader,
             used_then: 0,
             keys_peak: 0,
+            short_at: None,
             unmoved: 0..0,
             pressure: PressureTracker::default(),
         }
@@ -174,11 +180,12 @@ impl Reclaimer {
         }
     }
 
-    /// Begins an evacuation if memory is short even after an eviction, although compactions have removed many keys.
+    /// Begins an evacuation if compactions have removed many keys, and memory is short or recently was.
     fn plan_evacuation(&mut self, stays_short: bool) {
         let keys = self.evictor.memory().keys;
         self.keys_peak = self.keys_peak.max(keys);
-        if stays_short && self.keys_peak - keys >= self.limit.part(EVACUATE_PERCENT) {
+        self.short_at = stays_short.then(Instant::now).or(self.short_at).filter(|at| at.elapsed() < EVACUATE_FOR);
+        if self.short_at.is_some() && self.keys_peak - keys >= self.limit.part(EVACUATE_PERCENT) {
             self.keys_peak = keys;
             self.unmoved.end = self.unmoved.start + STRIPES;
         }
