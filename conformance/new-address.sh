@@ -38,20 +38,28 @@ start_gateway() {
 }
 ask() { "$etcd/etcdctl" --endpoints 127.0.0.1:23790 --command-timeout 2s "$@"; }
 milliseconds() { date +%s%3N; }
-# Waits until the member takes writes. The gateway must then take one within a second, or two on a busy machine.
-write() {
+wait_for_member() {
   "$etcd/etcdctl" --endpoints member.test:2379 --dial-timeout 30s --command-timeout 30s put key direct >/dev/null
-  local began took=0
+}
+# Waits until the member takes writes. The gateway must then take one within a second, or two on a busy machine.
+# The attempts overlap, because one that was sent to a silent address ends only after two seconds.
+write() {
+  wait_for_member
+  local began took attempts=()
   began=$(milliseconds)
-  until ask put key "$1" >"$work/answer" 2>&1 || ((took > limit)); do
-    took=$(($(milliseconds) - began))
+  : >"$work/delays"
+  until [ -s "$work/delays" ] || (($(milliseconds) - began > limit)); do
+    ask put key "$1" >>"$work/answers" 2>&1 && echo $(($(milliseconds) - began)) >>"$work/delays" &
+    attempts+=($!)
+    sleep 0.2
   done
-  took=$(($(milliseconds) - began))
-  echo "a write is answered after $took ms $2"
-  if ((took > limit)); then
-    cat "$work/answer" "$work/gateway.log"
+  wait "${attempts[@]}" || true
+  if ! read -r took <"$work/delays" || ((took > limit)); then
+    echo "no write is answered within $limit ms $2"
+    cat "$work/answers" "$work/gateway.log"
     exit 1
   fi
+  echo "a write is answered after $took ms $2"
 }
 
 start 10.99.0.1
@@ -62,9 +70,13 @@ end_member
 start 10.99.0.2
 write 2 "at another address"
 
+# The gateway pauses, so that it cannot notice the silence before the first write arrives.
+kill -STOP "$gateway"
 ip address delete 10.99.0.2/32 dev lo
 end_member
 start 10.99.0.3
+wait_for_member
+kill -CONT "$gateway"
 write 3 "when the old address is gone"
 
 kill -9 "$gateway"
