@@ -31,6 +31,10 @@ impl Member {
     /// short, also raises the NOSPACE alarm and waits until it is raised. Memory may be short on this member alone.
     pub(crate) async fn check_space(&self, cost: u64) -> Result<(), Error> {
         self.memory().check_room()?;
+        // The check at the start of a call is not enough, because many calls may begin before their data arrives.
+        if self.memory().is_exhausted() {
+            return Err(Error::TooManyRequests);
+        }
         self.check_db_space(cost).await
     }
 

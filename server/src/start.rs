@@ -218,7 +218,8 @@ pub async fn start_on(
         tracing::info!("scheduled-compact-revision" = revision, "resume scheduled compaction");
         drop(compactor.schedule(revision, None));
     }
-    let peers = Peers::new(identity, client, log.handle(), cluster.clone(), PeerMetrics::register(registry)?);
+    let peer_metrics = PeerMetrics::register(registry)?;
+    let peers = Peers::new(identity, client, log.handle(), cluster.clone(), peer_metrics, memory.clone());
     peers.set(&others.unwrap_or_default(), &[]);
     peers.set(&state.membership.members, &state.membership.removed);
     let prepared = Arc::new(Mutex::new(None));

@@ -3,6 +3,7 @@
 use std::{net::SocketAddr, time::Duration};
 
 use anyhow::Context as _;
+use forebay_loadtest::process::peak_anonymous_of;
 use forebay_proto::etcdserverpb::{
     HashKvRequest, HashKvResponse, MoveLeaderRequest, PutRequest, RangeRequest, RangeResponse, StatusRequest,
     StatusResponse, cluster_client::ClusterClient, kv_client::KvClient, maintenance_client::MaintenanceClient,
@@ -95,6 +96,11 @@ impl ClusterMember {
     /// Returns true if the process should be running.
     pub fn is_running(&self) -> bool {
         self.process.is_some()
+    }
+
+    /// Returns the most anonymous memory that the process has had, in bytes.
+    pub fn peak_anonymous_memory(&self) -> anyhow::Result<u64> {
+        peak_anonymous_of(self.process.as_ref().context("the member does not run")?.id())
     }
 
     /// Returns the end of the log.

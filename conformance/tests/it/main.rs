@@ -88,6 +88,7 @@ fn main() -> ExitCode {
         locks::TESTS,
         malformed::TESTS,
         memory::TESTS,
+        memory::bursts::TESTS,
         memory::damage::TESTS,
         memory::hostile::TESTS,
         metrics::TESTS,

@@ -7,7 +7,7 @@
 //! | 80 % | values that are in the db file leave memory, see [`reclaimer`] |
 //! | 88 % | values that clients read are not kept, and apply slows down until the eviction has caught up |
 //! | 90 % | long messages of streams wait for the eviction |
-//! | 96 % | new calls are refused with "too many requests", and new watchers wait |
+//! | 96 % | new calls and new data are refused with "too many requests", and new watchers wait |
 //! | 98 % | new streams that keep leases alive are refused too |
 //!
 //! Keys and leases always stay in memory. When they alone take too much of it, new data is refused like NOSPACE.
@@ -15,6 +15,7 @@
 mod allocator;
 mod compaction_claim;
 mod deletes;
+mod forwarded_writes;
 mod pressure;
 mod reclaimer;
 mod system;
@@ -80,6 +81,15 @@ pub fn effective_limit(configured: Option<u64>) -> u64 {
     configured.unwrap_or_else(|| system::available() / 10 * 8)
 }
 
+/// Returns true, and records the turn, if the last one is at least `interval` ago.
+fn take_turn(last: &mut Option<Instant>, now: Instant, interval: Duration) -> bool {
+    let is_due = last.is_none_or(|at| now >= at + interval);
+    if is_due {
+        *last = Some(now);
+    }
+    is_due
+}
+
 /// The memory limit of a member, and its state.
 #[derive(Debug, Default)]
 pub(crate) struct MemoryLimit {
@@ -101,6 +111,7 @@ pub(crate) struct MemoryLimit {
     has_caught_up: AtomicBool,
     delete_budget: Mutex<DeleteBudget>,
     compaction_claimed_at: Mutex<Option<Instant>>,
+    forwarded_warned_at: Mutex<Option<Instant>>,
 }
 
 impl MemoryLimit {

@@ -10,7 +10,7 @@ use std::{
 };
 
 use arc_swap::ArcSwap;
-use forebay_proto::raftpb::Message;
+use forebay_proto::raftpb::{Message, MessageType};
 use forebay_storage::snap::{MemberRecord, Membership};
 use parking_lot::Mutex;
 use prost::Message as _;
@@ -18,6 +18,7 @@ use tokio::runtime::Handle;
 
 use super::{client::PeerClient, id_text, identity::PeerIdentity, link::Link, metrics::PeerMetrics};
 use crate::{
+    maintenance::memory::MemoryLimit,
     membership::{
         cluster::ClusterView,
         releases::{faults, upgrade_of},
@@ -40,6 +41,7 @@ pub(super) struct Network {
     pub(super) cluster: Arc<ClusterView>,
     pub(super) metrics: PeerMetrics,
     pub(super) runtime: Handle,
+    memory: Arc<MemoryLimit>,
     /// The release that each other member reports.
     releases: Mutex<HashMap<u64, Version>>,
     /// Set if one of them is older than this member.
@@ -57,7 +59,7 @@ pub(super) enum RejectedMessage {
     /// The message is for another member.
     #[error("cannot process message to mismatch member")]
     Mismatch,
-    /// Too many messages are waiting.
+    /// Too many messages are waiting, or there is no memory for the forwarded writes in this one.
     #[error("too many messages are queued")]
     Busy,
 }
@@ -101,9 +103,16 @@ impl Network {
         self.has_older.store(releases.values().any(|release| *release < Version::server()), Ordering::Relaxed);
     }
 
-    /// Passes a message to raft.
-    pub(super) fn receive(&self, message: Message) -> Result<(), RejectedMessage> {
+    /// Passes a message to raft, without the forwarded writes for which there is no memory. Raft has no way to refuse
+    /// them, so they time out at their member.
+    pub(super) fn receive(&self, mut message: Message) -> Result<(), RejectedMessage> {
         self.vet(&message)?;
+        if message.r#type() == MessageType::MsgProp && !message.entries.is_empty() {
+            message.entries.retain(|entry| self.memory.check_forwarded(entry.data().len()).is_ok());
+            if message.entries.is_empty() {
+                return Err(RejectedMessage::Busy);
+            }
+        }
         if self.raft.step(message) { Ok(()) } else { Err(RejectedMessage::Busy) }
     }
 
@@ -132,6 +141,7 @@ impl Peers {
         raft: RaftHandle,
         cluster: Arc<ClusterView>,
         metrics: PeerMetrics,
+        memory: Arc<MemoryLimit>,
     ) -> Peers {
         let network = Network {
             identity,
@@ -140,6 +150,7 @@ impl Peers {
             cluster,
             metrics,
             runtime: Handle::current(),
+            memory,
             releases: Mutex::default(),
             has_older: AtomicBool::new(false),
             is_removed: AtomicBool::new(false),

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use forebay_proto::etcdserverpb::{RequestOp, TxnRequest, request_op::Request};
 
-use super::MemoryLimit;
+use super::{MemoryLimit, take_turn};
 
 /// The key to which API servers write the revision of their next compaction.
 const CLAIM_KEY: &[u8] = b"compact_rev_key";
@@ -19,17 +19,10 @@ const INTERVAL_MIN: Duration = Duration::from_secs(1);
 impl MemoryLimit {
     /// Returns true if new data is refused, but this txn is an exception.
     pub(crate) fn admits_compaction_claim(&self, txn: &TxnRequest) -> bool {
-        self.check_room().is_err() && is_claim(txn) && take_turn(&mut self.compaction_claimed_at.lock(), Instant::now())
+        self.check_room().is_err()
+            && is_claim(txn)
+            && take_turn(&mut self.compaction_claimed_at.lock(), Instant::now(), INTERVAL_MIN)
     }
-}
-
-/// Returns true, and records the claim, if the last one is old enough.
-fn take_turn(claimed_at: &mut Option<Instant>, now: Instant) -> bool {
-    let is_due = claimed_at.is_none_or(|at| now >= at + INTERVAL_MIN);
-    if is_due {
-        *claimed_at = Some(now);
-    }
-    is_due
 }
 
 fn is_claim(txn: &TxnRequest) -> bool {
@@ -45,7 +38,8 @@ mod tests {
     #[test]
     fn refused_claims_do_not_delay_the_next_one() {
         let (mut claimed_at, start) = (None, Instant::now());
-        let is_admitted = |millis: &u64| take_turn(&mut claimed_at, start + Duration::from_millis(*millis));
+        let is_admitted =
+            |millis: &u64| take_turn(&mut claimed_at, start + Duration::from_millis(*millis), INTERVAL_MIN);
         let admitted: Vec<u64> = (0..2500).step_by(100).filter(is_admitted).collect();
         assert_eq!(admitted, [0, 1000, 2000]);
     }
