@@ -55,8 +55,8 @@ class Cluster:
 
     def bench(self, *words: str) -> subprocess.Popen[bytes]:
         endpoints = ",".join(f"127.0.0.1:{member.port}" for member in self.members)
-        flags = [f"--endpoints={endpoints}", "--conns=3", "--clients=20", "--quiet", "--output=json"]
-        return subprocess.Popen([self.forebay, "bench", *words, *flags], stdout=subprocess.PIPE)
+        flags = [f"--endpoints={endpoints}", "--conns=3", "--clients=20", "--output=json"]
+        return subprocess.Popen([self.forebay, "bench", *words, *flags], stdout=subprocess.PIPE, stderr=subprocess.PIPE)
 
     def ctl(self, member: Part, *words: str) -> bytes:
         flags = [f"--endpoints=127.0.0.1:{member.port}", f"--command-timeout={PATIENCE}s"]
@@ -92,8 +92,22 @@ class Cluster:
         return f"{action} {member.name}"
 
 
+def wait_for_first_second(bench: subprocess.Popen[bytes]) -> None:
+    """Waits for the first progress line. Until then, the load needs all members."""
+    assert bench.stderr is not None
+    early = b""
+    for line in bench.stderr:
+        if b" %" in line:
+            return
+        early += line
+    raise ChildProcessError(f"`forebay bench` ended early:\n{early.decode()}")
+
+
 def report_of(bench: subprocess.Popen[bytes]) -> Any:
-    return json.loads(bench.communicate()[0])["targets"][0]
+    report, errors = bench.communicate()
+    if not report:
+        raise ChildProcessError(f"`forebay bench` has no report:\n{errors.decode()}")
+    return json.loads(report)["targets"][0]
 
 
 def run(cluster: Cluster, options: argparse.Namespace) -> list[str]:
@@ -113,7 +127,9 @@ def run(cluster: Cluster, options: argparse.Namespace) -> list[str]:
             cluster.bench("put", *data, "--rate=40", *timing),
             cluster.bench("range", f"bench/{cycle * 7919 % count:08}", "bench0", "--limit=100", "--rate=2", *timing),
         ]
-        time.sleep(options.cycle / 3)
+        for load in loads:
+            wait_for_first_second(load)
+        time.sleep(max(0.0, options.cycle / 3 - 1))
         action = cluster.disturb(cycle, revision)
         for report in map(report_of, loads):
             for check in report.get("checks", []):

@@ -52,7 +52,7 @@ class Client:
 
 def clients(tonic: Path) -> list[Client]:
     found = [Client(f"Go {release}", [INSTALLED / f"go-{release}"]) for release in ("3.4", "3.5", "3.6", "3.7")]
-    found.append(Client("Python grpcio", [INSTALLED / "python/bin/python", PROGRAMS / "grpcio.py"]))
+    found.append(Client("Python grpcio", [INSTALLED / "python/bin/python", "-u", PROGRAMS / "grpcio.py"]))
     modules = {"NODE_PATH": str(INSTALLED / "node_modules")}
     found.append(Client("Node grpc-js", ["node", PROGRAMS / "grpcjs.js"], modules))
     # With a small heap and one JIT compiler, the JVM starts a second faster.
@@ -129,14 +129,15 @@ def run(client: Client, endpoint: str, certificate: Path, turns: threading.Semap
             env={**os.environ, **client.environment},
             text=True,
         )
-        assert process.stdout is not None
+        assert process.stdout is not None and process.stderr is not None
         lines = []
         for line in process.stdout:
             lines.append(line)
             if line.startswith("lock:"):
                 break
-    rest, errors = process.communicate(timeout=90)
-    output = "".join(lines) + rest
+    # `communicate` would skip what the loop has read ahead.
+    process.wait(90)
+    output, errors = "".join(lines) + process.stdout.read(), process.stderr.read()
     return output if output == EXPECTED else f"{output}{errors}(status {process.returncode})"
 
 

@@ -207,9 +207,11 @@ def members_are_added_moved_and_removed(reader: Reader) -> None:
     def start(name: str, host: str, *expected: str, flags: str = "", setup: str = ":") -> None:
         reader.start(f"{setup}; {server(name, host, flags)}", *expected)
 
-    def stop(name: str, host: str) -> None:
+    def stop(name: str) -> None:
         reader.run(f"kill $(cat {name}.pid)")
-        reader.until(f"! ss -Hlt src {host} | grep .")
+        # A member closes its ports before it unlocks its files.
+        process = int((reader.folder / f"{name}.pid").read_text())
+        next(terminal for terminal in reader.terminals if terminal.pid == process).wait(PATIENCE)
 
     def change(verb: str, name: str, host: str) -> str:
         url, found = f"http://{host}:2380", f"$({ctl} member list | grep ', {name},' | cut -d, -f1)"
@@ -220,7 +222,7 @@ def members_are_added_moved_and_removed(reader: Reader) -> None:
     start("a", HOSTS[0])
     reader.until(f"{ctl} put last write")
     reader.run(f"{ctl} member add typo --peer-urls http://{HOSTS[1]}:238")
-    stop("a", HOSTS[0])
+    stop("a")
     start("a", HOSTS[0], "take the flag away", flags="--force-new-cluster")
     reader.until(f"{ctl} get last | grep write")
 
@@ -228,7 +230,7 @@ def members_are_added_moved_and_removed(reader: Reader) -> None:
     variables = "export $(grep '^ETCD_INITIAL_CLUSTER' added | xargs)"
     start("b", HOSTS[1], "--initial-cluster-state=existing", setup=f"{variables}; unset ETCD_INITIAL_CLUSTER_STATE")
     start("b", HOSTS[1], "ready to serve", setup=variables)
-    stop("b", HOSTS[1])
+    stop("b")
     start("b", HOSTS[2], f"member update [0-9a-f]+ --peer-urls http://{HOSTS[2]}:2380")
     reader.until(change("update", "b", HOSTS[2]))
     reader.until(change("promote", "b", HOSTS[2]))
@@ -246,6 +248,8 @@ def main() -> None:
         subprocess.run(["ip", "address", "add", host, "dev", "lo"], check=True)
     os.environ["PATH"] = f"{FOREBAY.parent}:{os.environ['PATH']}"
     os.environ["no_proxy"] = os.environ["NO_PROXY"] = "*"
+    # On a busy machine, a login does not fit into etcdctl's default limit of two seconds.
+    os.environ["ETCDCTL_DIAL_TIMEOUT"] = "30s"
     storm = a_storm_is_refused_and_the_policy_undone
     for steps in [
         first_start_and_json,

@@ -1,5 +1,6 @@
 //! A member that stores more than it may keep in memory.
 
+pub(crate) mod bursts;
 pub(crate) mod damage;
 pub(crate) mod hostile;
 
@@ -316,7 +317,11 @@ async fn a_full_member_returns_the_memory_of_keys_that_were_written_between_othe
 
 async fn delete_and_wait_for_compaction(kv: &mut KvClient<Channel>, delete: &DeleteRangeRequest) -> Result<(), Status> {
     let revision = kv.delete_range(delete.clone()).await?.into_inner().header.unwrap_or_default().revision;
-    kv.compact(CompactionRequest { revision, physical: true }).await.map(drop)
+    match kv.compact(CompactionRequest { revision, physical: true }).await {
+        // An earlier attempt has timed out, but was applied.
+        Err(status) if Error::Compacted.matches(&status) => Ok(()),
+        result => result.map(drop),
+    }
 }
 
 async fn a_full_follower_that_catches_up_waits_for_its_compactions() -> anyhow::Result<()> {
