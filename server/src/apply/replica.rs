@@ -260,6 +260,7 @@ impl StateMachine for Replica {
             .restore(state, snapshot_membership.as_ref(), || backend.replace(replacement, index, term, revision))?;
         // Watchers continue at their current revision, in the new history.
         self.hub.resync();
+        tracing::info!(index, revision, "applied snapshot");
         Ok(())
     }
 }

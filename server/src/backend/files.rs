@@ -91,6 +91,7 @@ pub(crate) fn install_received(
         let state = StoredState::read(&replacement.begin_read(), keys, config.lease_rules())
             .map_err(|error| unreadable(db.path(), error))?;
         db.replace(replacement)?;
+        tracing::info!(index = snapshot_index, "applied snapshot that was received before this start");
         state
     } else {
         state

@@ -2,7 +2,7 @@
 //!
 //! All slow work happens here, outside the raft thread: the file is written, checked and read into a keyspace. After
 //! raft has accepted the message, its thread only replaces the current data. Only one snapshot is received at a time,
-//! to limit disk space and memory.
+//! to limit disk space and memory. That of a new leader ends the transfer from a former one, which may never finish.
 
 use std::{
     fs,
@@ -12,7 +12,7 @@ use std::{
     path::{Path, PathBuf},
     sync::{Arc, mpsc::sync_channel},
     thread,
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use bytes::Bytes;
@@ -24,7 +24,7 @@ use forebay_storage::{
 };
 use http::StatusCode;
 use parking_lot::Mutex;
-use tokio::sync::mpsc;
+use tokio::sync::{MutexGuard, mpsc, watch};
 
 use super::{
     codec::{BodyReader, Source, StreamError},
@@ -96,6 +96,8 @@ pub(crate) struct SnapshotReceiver {
     prepared: Arc<Mutex<Option<PreparedSnapshot>>>,
     /// Locked while a snapshot is received. True if no other one may follow.
     receiving: tokio::sync::Mutex<bool>,
+    /// The term of the leader whose snapshot is being received, or of a later one whose snapshot waits.
+    leader_term: watch::Sender<u64>,
 }
 
 /// An error response: the status and its text.
@@ -108,7 +110,8 @@ impl SnapshotReceiver {
         memory: Arc<MemoryLimit>,
         prepared: Arc<Mutex<Option<PreparedSnapshot>>>,
     ) -> SnapshotReceiver {
-        SnapshotReceiver { backend, leases, memory, prepared, receiving: tokio::sync::Mutex::default() }
+        let (receiving, leader_term) = Default::default();
+        SnapshotReceiver { backend, leases, memory, prepared, receiving, leader_term }
     }
 
     /// Receives a snapshot and passes it to raft. The sender gets its response when the snapshot is installed, or when
@@ -130,13 +133,15 @@ impl SnapshotReceiver {
         let unsaved = |error: &dyn std::fmt::Display| {
             (StatusCode::INTERNAL_SERVER_ERROR, format!("failed to save KV snapshot ({error})"))
         };
-        let Some(mut is_closed) = self.receiving.try_lock().ok().filter(|is_closed| !**is_closed) else {
+        let Some(mut is_closed) = self.take_turn(message.term()).await.filter(|is_closed| !**is_closed) else {
             return Err(unsaved(&"another snapshot is being received"));
         };
-        let from = id_text(message.from());
-        tracing::info!(remote_snapshot_sender_id = from, index = metadata.index(), "receiving database snapshot");
+        let (from, index, began) = (id_text(message.from()), metadata.index(), Instant::now());
+        tracing::info!(remote_snapshot_sender_id = from, index, "receiving database snapshot");
         let _loan = self.backend.reserve.lend_to_snapshot();
-        let file = self.save(&metadata, bytes).await.map_err(|error| unsaved(&error))?;
+        let file = self.save(index, message.term(), bytes).await.map_err(|error| unsaved(&error))?;
+        let (bytes, took) = (fs::metadata(&file.0).ok().map(|file| file.len()), began.elapsed());
+        tracing::info!(remote_snapshot_sender_id = from, index, bytes, ?took, "received and saved database snapshot");
         self.prepare(&file, &metadata).await.map_err(|error| unsaved(&error))?;
         // Once raft has accepted the snapshot, the file must outlast this call and this process.
         let file = ManuallyDrop::new(file);
@@ -151,6 +156,20 @@ impl SnapshotReceiver {
         outcome.map(drop)
     }
 
+    /// Locks `receiving` for a leader of this term. Returns `None` if the snapshot of the same or a later leader is
+    /// being received.
+    async fn take_turn(&self, term: u64) -> Option<MutexGuard<'_, bool>> {
+        let turn = self.receiving.try_lock().ok();
+        if turn.is_none() && term <= *self.leader_term.borrow() {
+            return None;
+        }
+        self.leader_term.send_replace(term);
+        match turn {
+            None => Some(self.receiving.lock().await),
+            turn => turn,
+        }
+    }
+
     async fn step(&self, network: &Network, message: Message) -> Result<SnapshotOutcome, ErrorResponse> {
         let stopped = |_| (StatusCode::INTERNAL_SERVER_ERROR, "failed to process raft message (stopped)".to_owned());
         network.raft.step_snapshot(message).map_err(|_| stopped(()))?.await.map_err(|_| stopped(()))
@@ -159,24 +178,30 @@ impl SnapshotReceiver {
     /// Writes the db to a file beside the current one, and syncs it.
     async fn save<B: Source>(
         &self,
-        metadata: &SnapshotMetadata,
+        index: u64,
+        term: u64,
         mut bytes: BodyReader<B>,
     ) -> Result<TemporaryFile, SaveError> {
         let dir = self.backend.db().path().parent().unwrap_or(Path::new(".")).to_owned();
-        let path = dir.join(file_name(metadata.index()));
-        let temporary = TemporaryFile(dir.join(format!("tmp.{}", file_name(metadata.index()))));
+        let path = dir.join(file_name(index));
+        let temporary = TemporaryFile(dir.join(format!("tmp.{}", file_name(index))));
         // Create the file before the writing task starts. Then `temporary` removes it even if this call is cancelled.
         let file = tokio::fs::File::create(&temporary.0).await?.into_std().await;
         let (frames, received) = mpsc::channel(FRAMES_AHEAD);
         let writing = tokio::task::spawn_blocking(move || write(&file, received));
-        while let Some(data) = bytes.frame().await? {
+        let mut leader_term = self.leader_term.subscribe();
+        while let Some(data) = tokio::select! {
+            frame = bytes.frame() => frame?,
+            _ = leader_term.wait_for(|latest| *latest > term) => return Err(SaveError::Superseded),
+        } {
             // The writing task ends early only if it fails. Its error is returned below.
             if frames.send(data).await.is_err() {
                 break;
             }
         }
         drop(frames);
-        writing.await.unwrap_or_else(|panic| resume_unwind(panic.into_panic()))?;
+        let written = writing.await.unwrap_or_else(|panic| resume_unwind(panic.into_panic()));
+        written.map_err(|error| SaveError::Write { path: temporary.0.clone(), error })?;
         tokio::fs::rename(&temporary.0, &path).await?;
         let renamed = TemporaryFile(path);
         tokio::fs::File::open(&dir).await?.sync_all().await?;
@@ -223,9 +248,13 @@ fn write(mut file: &fs::File, mut received: mpsc::Receiver<Bytes>) -> io::Result
 pub(crate) enum SaveError {
     #[error("{0}")]
     Io(#[from] io::Error),
+    #[error("cannot write {}: {error}", path.display())]
+    Write { path: PathBuf, error: io::Error },
+    #[error("a newer leader sends a snapshot")]
+    Superseded,
     #[error("{0}")]
     Stream(#[from] StreamError),
-    #[error("{0}")]
+    #[error("the received db cannot be used: {0}")]
     State(#[from] StateError),
     #[error("the db file is at entry {file}, but the message is at entry {message}")]
     Index { file: u64, message: u64 },

@@ -9,7 +9,7 @@ use http::{HeaderMap, Method, Request, StatusCode, Uri};
 use http_body_util::{BodyExt as _, Full};
 use hyper_util::rt::TokioIo;
 use prost::Message as _;
-use tokio::net::TcpStream;
+use tokio::{io::AsyncWriteExt as _, net::TcpStream};
 
 use crate::{
     cluster::Cluster,
@@ -51,6 +51,46 @@ pub fn headers(cluster_id: u64, changes: &[(&'static str, &str)]) -> HeaderMap {
         headers.insert(*name, value.parse().unwrap());
     }
     headers
+}
+
+/// Returns the body of a request with a snapshot at entry 1000, whose db file is invalid.
+fn with_invalid_db(mut message: raftpb::Message) -> Bytes {
+    let metadata = raftpb::SnapshotMetadata {
+        conf_state: Some(raftpb::ConfState { voters: vec![message.to()], ..Default::default() }),
+        index: Some(1000),
+        term: Some(9),
+    };
+    message.snapshot = Some(raftpb::Snapshot { data: None, metadata: Some(metadata) });
+    let mut body = BytesMut::new();
+    body.put_u64(message.encoded_len() as u64);
+    message.encode(&mut body).unwrap();
+    body.put_slice(&[7; 10_000]);
+    body.freeze()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_the_snapshot_of_a_later_leader_ends_a_transfer_that_hangs() {
+    let cluster = Cluster::start(1, |_| {}).await;
+    let (node, url) = (&cluster.nodes[0], &cluster.urls[0]);
+    let fine = headers(node.member.cluster_id(), &[]);
+    let body = |term| {
+        let (kind, to) = (raftpb::MessageType::MsgSnap as i32, node.member.id());
+        let message = raftpb::Message { r#type: Some(kind), to: Some(to), from: Some(77), ..Default::default() };
+        with_invalid_db(raftpb::Message { term: Some(term), ..message })
+    };
+    let fields: String = fine.iter().map(|(name, value)| format!("{name}: {}\r\n", value.to_str().unwrap())).collect();
+    let head = format!("POST /raft/snapshot HTTP/1.1\r\nhost: peer\r\n{fields}content-length: 1000000\r\n\r\n");
+    let mut hanging = TcpStream::connect(url.trim_start_matches("http://")).await.unwrap();
+    hanging.write_all(&[head.as_bytes(), &body(9)].concat()).await.unwrap();
+    let file = node.path().join("member/snap/tmp.00000000000003e8.snap.db");
+    eventually("the transfer to begin", || async { file.exists() }).await;
+
+    for (term, reason) in
+        [(8, "another snapshot"), (9, "another snapshot"), (10, "no valid meta page"), (9, "no valid meta page")]
+    {
+        let (_, text) = peer_request(url, Method::POST, "/raft/snapshot", &fine, body(term)).await;
+        assert!(text.contains(reason), "term {term}: {text}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -119,18 +159,8 @@ async fn hostile_and_lost_peers_are_refused_and_change_nothing() {
     body.put_u64(u64::MAX);
     let snapshot = |body: Bytes| peer_request(url, Method::POST, "/raft/snapshot", &fine, body);
     assert_eq!(snapshot(body.freeze()).await.0, StatusCode::BAD_REQUEST);
-    let metadata = raftpb::SnapshotMetadata {
-        conf_state: Some(raftpb::ConfState { voters: vec![own], ..Default::default() }),
-        index: Some(1000),
-        term: Some(9),
-    };
-    let mut forged = message(own, raftpb::MessageType::MsgSnap);
-    forged.snapshot = Some(raftpb::Snapshot { data: None, metadata: Some(metadata) });
-    let mut body = BytesMut::new();
-    body.put_u64(forged.encoded_len() as u64);
-    forged.encode(&mut body).unwrap();
-    body.put_slice(&[7; 10_000]);
-    assert_eq!(snapshot(body.freeze()).await.0, StatusCode::INTERNAL_SERVER_ERROR);
+    let forged = with_invalid_db(message(own, raftpb::MessageType::MsgSnap));
+    assert_eq!(snapshot(forged).await.0, StatusCode::INTERNAL_SERVER_ERROR);
     let files = std::fs::read_dir(node.path().join("member/snap")).unwrap();
     let names: Vec<_> = files.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
     assert!(!names.iter().any(|name| name.starts_with("tmp") || name.ends_with(".snap.db")), "{names:?}");
