@@ -14,7 +14,7 @@ use forebay_edge::{
     Body, Response,
     grpc::{self, PREFIX},
 };
-use forebay_proto::Error;
+use forebay_proto::{Error, VERIFY_ONLY_KEY};
 use http::HeaderMap;
 use http_body_util::BodyExt as _;
 use tonic::Status;
@@ -182,9 +182,11 @@ pub(crate) fn status_text(headers: &HeaderMap) -> String {
     Status::from_header_map(headers).map(|status| status.message().to_owned()).unwrap_or_default()
 }
 
-/// Returns whether a status is a learner's refusal of a call. Its code depends on the release of etcd.
-pub(crate) fn is_from_learner(headers: &HeaderMap) -> bool {
-    Error::NotSupportedForLearner.matches(&status(headers))
+/// Returns whether a status says that this member never serves such a call, although others may: it is a learner, or
+/// cannot sign tokens. The code depends on the release of etcd.
+pub(crate) fn is_unsupported_by_member(headers: &HeaderMap) -> bool {
+    let status = status(headers);
+    Error::NotSupportedForLearner.matches(&status) || status.message() == VERIFY_ONLY_KEY
 }
 
 /// Returns whether a status has etcd's text for an overloaded member.

@@ -29,6 +29,10 @@ macro_rules! errors {
     };
 }
 
+/// The text with which a member refuses logins if it has only the public key for JWTs. etcd's client library has no
+/// named error for it.
+pub const VERIFY_ONLY_KEY: &str = "auth: token signing attempted with verify-only key";
+
 errors! {
     /// A request, compare or operation without a key.
     EmptyKey = InvalidArgument, "etcdserver: key is not provided";

@@ -102,7 +102,7 @@ impl Pool {
         let is_own_call = || is_own || head.extensions.get::<OwnCall>().is_some();
         let read = if self.may_hedge(method, is_own_call) { upload.take_whole() } else { None };
         upload.rewind();
-        let (mut tried, mut learners) = (TriedEndpoints::default(), TriedEndpoints::default());
+        let (mut tried, mut unsuitable) = (TriedEndpoints::default(), TriedEndpoints::default());
         let (mut waiting_since, mut connecting_since) = (None, None);
         let (mut failure, mut bad_gateways) = (None, 0);
         loop {
@@ -126,9 +126,9 @@ impl Pool {
                     if Instant::now() >= until {
                         return Err(failure.unwrap_or_else(|| self.never_sent(method, reason)));
                     }
-                    let waits = reason == NoConnection::Endpoint && tried == learners;
+                    let waits = reason == NoConnection::Endpoint && tried == unsuitable;
                     pool.changed(until, if waits { pool.hold } else { ROUND_PAUSE }).await;
-                    tried = learners;
+                    tried = unsuitable;
                     continue;
                 }
             };
@@ -186,10 +186,10 @@ impl Pool {
                     }
                     pool.metrics.retried("overloaded");
                 }
-                ExchangeError::Learner(refusal) => {
+                ExchangeError::Unsupported(refusal) => {
                     tried.add(&endpoint);
-                    learners.add(&endpoint);
-                    if learners.has_all(&pool.endpoints.load()) || !upload.rewind() {
+                    unsuitable.add(&endpoint);
+                    if unsuitable.has_all(&pool.endpoints.load()) || !upload.rewind() {
                         return Ok(refusal);
                     }
                     pool.metrics.retried("refused");

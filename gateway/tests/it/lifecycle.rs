@@ -3,7 +3,11 @@
 use std::time::Duration;
 
 use forebay_gateway::{Config, GatewayId, upstream::EndpointRank};
-use forebay_proto::{etcdserverpb::ResponseHeader, methods::RANGE};
+use forebay_proto::{
+    VERIFY_ONLY_KEY,
+    etcdserverpb::ResponseHeader,
+    methods::{AUTHENTICATE, RANGE},
+};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::{
@@ -176,6 +180,18 @@ async fn a_call_that_a_learner_refuses_waits_for_a_voter() {
     let only_learner = Setup::new(1).await;
     only_learner.fakes[0].then(refusal());
     assert_eq!(call(&only_learner.gateway.api(), request(PUT, "p")).await.status().0, 9);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_login_goes_to_a_member_that_can_sign_tokens() {
+    for signing in [Some(0), Some(1), Some(2), None] {
+        let setup = Setup::new(3).await;
+        for (_, member) in setup.fakes.iter().enumerate().filter(|(index, _)| Some(*index) != signing) {
+            member.then(FakeAction::Status(2, VERIFY_ONLY_KEY));
+        }
+        let code = call(&setup.gateway.api(), request(AUTHENTICATE, "")).await.status().0;
+        assert_eq!(code, if signing.is_some() { 0 } else { 2 }, "{signing:?}");
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use forebay_edge::{Request, listener::Peer};
 use forebay_proto::{
-    Error,
+    Error, VERIFY_ONLY_KEY,
     etcdserverpb::{AuthenticateRequest, InternalAuthenticateRequest, InternalRaftRequest},
 };
 use http::request::Parts;
@@ -19,8 +19,6 @@ use crate::{
 
 /// etcd's error text. etcd's client library has no named error for this text.
 const NO_PASSWORD: &str = "auth: authentication failed, password was given for no password user";
-/// Also etcd's error text.
-const VERIFY_ONLY: &str = "auth: token signing attempted with verify-only key";
 /// The first etcd release whose tokens name the index before that of the entry that assigned the token.
 const NAMES_ENTRY_BEFORE: Version = Version { major: 3, minor: 5, patch: 3 };
 
@@ -129,7 +127,7 @@ impl Member {
             return match self.auth().tokens() {
                 Tokens::Jwt(tokens) => tokens
                     .issue(&name, revision, std::time::SystemTime::now())
-                    .ok_or_else(|| Status::unknown(VERIFY_ONLY)),
+                    .ok_or_else(|| Status::unknown(VERIFY_ONLY_KEY)),
                 Tokens::Simple(_) | Tokens::None => Ok(format!("{prefix}.{}", index - self.token_distance())),
             };
         }

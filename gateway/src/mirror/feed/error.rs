@@ -17,7 +17,10 @@ pub(crate) enum FeedError {
     #[error("a request to the upstream failed: {0}")]
     Unreachable(Status),
     /// The upstream requires a user and the gateway has none, or its user may not read the mirrored keys.
-    #[error("the upstream denies the gateway read access ({}); --upstream-user must be able to read all mirrored keys", .0.message())]
+    #[error(
+        "the upstream denies the gateway read access ({}); --upstream-user must be able to read all mirrored keys",
+        .0.message()
+    )]
     Unauthorised(Status),
     /// A limit of the upstream keeps refusing the mirror's watch.
     #[error("the upstream keeps refusing the mirror's watch: {0}")]

@@ -157,8 +157,10 @@ pub(super) async fn follow(
         let reason = match ended {
             StreamEnd::Refused(_, why) if refusals >= REFUSALS_MAX => return FeedError::Refused(why),
             StreamEnd::Rebuild(end) => return end,
-            StreamEnd::Denied(status) if !tail.log_in_again(&status).await => return FeedError::Unauthorised(status),
-            StreamEnd::Denied(_) => DENIED,
+            StreamEnd::Denied(status) => match tail.log_in_again(status).await {
+                Ok(()) => DENIED,
+                Err(end) => return end,
+            },
             StreamEnd::Reopen(reason) | StreamEnd::Refused(reason, _) => reason,
         };
         tracing::debug!(reason, "reopening the upstream watch");
@@ -539,8 +541,8 @@ impl WatchTail<'_> {
                 }
                 Ok(())
             }
-            FeedError::Unauthorised(status) if self.log_in_again(&status).await => Ok(()),
-            end @ (FeedError::Unauthorised(_) | FeedError::Namespaces) => Err(end.into()),
+            FeedError::Unauthorised(status) => Ok(self.log_in_again(status).await?),
+            end @ FeedError::Namespaces => Err(end.into()),
             // Reads notice an unreachable upstream themselves, and a mirror that lags has its own time limit.
             FeedError::Unreachable(status) if status.code() == Code::Unavailable => Ok(()),
             _ => {
@@ -550,17 +552,21 @@ impl WatchTail<'_> {
         }
     }
 
-    /// Logs in again, because the token may have expired. Returns false if that failed, or if a permission was
+    /// Logs in again, because the token may have expired. Fails with the error of the login, or if a permission was
     /// denied again right after a login.
-    async fn log_in_again(&mut self, refusal: &Status) -> bool {
-        if is_outdated_jwt(refusal) {
+    async fn log_in_again(&mut self, refusal: Status) -> Result<(), FeedError> {
+        if is_outdated_jwt(&refusal) {
             // The revision is at least one higher. Streams whose tokens are as old must not wait for the login.
             self.state.set_auth_revision(self.gateway_user.identity().auth_revision().map(|old| old.saturating_add(1)));
         }
-        let is_final = !self.gateway_user.is_passing(refusal) && std::mem::replace(&mut self.denied, true);
-        let again = !is_final && self.gateway_user.authenticate(&self.state.caller).await.is_ok();
+        let is_final = !self.gateway_user.is_passing(&refusal) && std::mem::replace(&mut self.denied, true);
+        let login = if is_final { Ok(()) } else { self.gateway_user.authenticate(&self.state.caller).await };
         self.state.set_auth_revision(self.gateway_user.identity().auth_revision());
-        again && !self.gateway_user.identity().is_anonymous()
+        login?;
+        if is_final || self.gateway_user.identity().is_anonymous() {
+            return Err(FeedError::Unauthorised(refusal));
+        }
+        Ok(())
     }
 }
 

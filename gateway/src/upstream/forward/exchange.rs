@@ -36,8 +36,8 @@ pub(crate) enum ExchangeError {
     Refused,
     /// The member did not propose the write, because it has too much to apply. This is its response.
     Overloaded(Box<Response>),
-    /// The member is a learner, and does not serve this call. This is its response.
-    Learner(Box<Response>),
+    /// The member does not serve such calls, for example because it is a learner. This is its response.
+    Unsupported(Box<Response>),
     /// The stream broke. The upstream may have carried out the call.
     Lost(BoxError),
     /// A load balancer has found no member for the call, or has lost it. The member may have carried out the call.
@@ -51,7 +51,7 @@ impl ExchangeError {
     pub(crate) fn without_retry(self) -> Result<Box<Response>, CallFailure> {
         match self {
             ExchangeError::Unsent | ExchangeError::Refused => Err(CallFailure::Unreachable),
-            ExchangeError::Overloaded(refusal) | ExchangeError::Learner(refusal) => Ok(refusal),
+            ExchangeError::Overloaded(refusal) | ExchangeError::Unsupported(refusal) => Ok(refusal),
             ExchangeError::Lost(error) => Err(CallFailure::Broken(error)),
             ExchangeError::BadGateway(status) => Err(CallFailure::Refused(status)),
             ExchangeError::Ended(failure) => Err(failure),
@@ -114,7 +114,7 @@ pub(crate) async fn exchange(
                 ExchangeError::Lost(_) => metrics.broken.inc(),
                 ExchangeError::Unsent => metrics.unsent.inc(),
                 ExchangeError::Overloaded(_)
-                | ExchangeError::Learner(_)
+                | ExchangeError::Unsupported(_)
                 | ExchangeError::BadGateway(_)
                 | ExchangeError::Ended(_) => {}
             }
@@ -132,8 +132,8 @@ pub(crate) async fn exchange(
     if code == Some(Code::Unknown) && method.rpc.is_one_proposal() && response::is_overload(&head.headers) {
         return Err((ExchangeError::Overloaded(Response::from_parts(head, Body::empty()).into()), upload));
     }
-    if code.is_some_and(|code| code != Code::Ok) && response::is_from_learner(&head.headers) {
-        return Err((ExchangeError::Learner(Response::from_parts(head, Body::empty()).into()), upload));
+    if code.is_some_and(|code| code != Code::Ok) && response::is_unsupported_by_member(&head.headers) {
+        return Err((ExchangeError::Unsupported(Response::from_parts(head, Body::empty()).into()), upload));
     }
     if code.is_none() && head.status != http::StatusCode::OK {
         return Err((classify_http(head.status), upload));

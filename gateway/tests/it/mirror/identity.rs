@@ -1,7 +1,7 @@
 //! The mirror never sends data to a client that the upstream would refuse.
 
 use forebay_gateway::mirror::{Credentials, MirrorConfig};
-use forebay_proto::KeyRange;
+use forebay_proto::{Error, KeyRange};
 
 use super::*;
 
@@ -217,6 +217,22 @@ async fn tokens_that_members_refuse_during_a_change_of_keys_cause_no_new_list() 
     setup.etcd.enable_auth(&[]);
     sleep(Duration::from_secs(15)).await;
     assert_eq!(setup.metric("forebay_mirror_serving", ""), 0.0, "if it lasts, the operator has to know");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_failed_login_is_reported_with_its_own_cause_and_needs_no_new_list() {
+    for (error, is_denial) in [(Error::LeaderChanged, false), (Error::AuthFailed, true)] {
+        let setup = with_jwts().await;
+        let keys_read = setup.etcd.keys_read();
+        setup.etcd.set_login_error(Some(error));
+        setup.etcd.set_jwt_revision(6);
+        sleep(Duration::from_secs(3)).await;
+        setup.etcd.set_login_error(None);
+        sleep(Duration::from_secs(10)).await;
+        setup.serving().await;
+        let denials = setup.metric("forebay_mirror_rebuilds_total", "unauthorised");
+        assert_eq!((denials > 0.0, setup.etcd.keys_read()), (is_denial, keys_read), "{error}");
+    }
 }
 
 #[tokio::test(start_paused = true)]

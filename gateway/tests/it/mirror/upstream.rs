@@ -63,6 +63,8 @@ struct FakeEtcdState {
     common_name: Option<&'static str>,
     /// Set if logins return JWTs, with this auth revision.
     jwt_revision: Option<u64>,
+    /// Set if logins fail with this error.
+    login_error: Option<Error>,
     max_txn_ops: usize,
     /// While true, every watcher is refused for a limit.
     refuses_watchers: bool,
@@ -93,6 +95,7 @@ impl FakeEtcd {
             rights: None,
             common_name: None,
             jwt_revision: None,
+            login_error: None,
             max_txn_ops: 128,
             refuses_watchers: false,
             range_limit: None,
@@ -235,6 +238,10 @@ impl FakeEtcd {
 
     pub(crate) fn stream_ranges(&self, keys_per_message: usize) {
         self.0.state.lock().streamed_keys = Some(keys_per_message);
+    }
+
+    pub(crate) fn set_login_error(&self, error: Option<Error>) {
+        self.0.state.lock().login_error = error;
     }
 
     pub(crate) fn set_max_txn_ops(&self, ops: usize) {
@@ -427,6 +434,9 @@ impl FakeEtcd {
                 let (_, login) = grpc::unary::<pb::AuthenticateRequest>(request, 1 << 20).await?;
                 if self.0.state.lock().rights.is_none() {
                     return Err(Error::AuthNotEnabled.into());
+                }
+                if let Some(error) = self.0.state.lock().login_error {
+                    return Err(error.into());
                 }
                 let token = self.token(&login.name);
                 Ok(grpc::reply_message(&pb::AuthenticateResponse { token, ..Default::default() }))
