@@ -205,6 +205,15 @@ mod tests {
     use super::*;
 
     #[test]
+    fn the_hint_for_a_timeout_depends_on_its_cause() {
+        let hint = |because: &str| Error::Deadline { because: Some(because.to_owned()) }.hint().unwrap();
+        for cause in ["received fatal alert: CertificateRequired", "invalid peer certificate: UnknownIssuer"] {
+            assert!(hint(cause).contains("--cacert"), "{cause}");
+        }
+        assert!(hint("Connection refused (os error 111)").contains("--endpoints"));
+    }
+
+    #[test]
     fn errors_have_the_texts_of_the_go_client() {
         for (code, text, shown) in [
             (Code::OutOfRange, "etcdserver: mvcc: required revision has been compacted", None),

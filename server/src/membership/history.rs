@@ -130,7 +130,11 @@ pub(crate) fn repair(state: &mut StoredState, from_log: &Membership) -> Vec<Back
     state.membership.members.retain(|member| {
         let is_in_log = from_log.members.iter().any(|from_log| from_log.id == member.id);
         if !is_in_log {
-            tracing::warn!(member = ?member, "removed a member from the db file because it is not in the log");
+            tracing::warn!(
+                member = ?member,
+                "the db file has a member that the log has not added up to the file's entry; it stays only if a later \
+                 entry adds it"
+            );
             ops.push(BackendOp::Delete { bucket: schema::MEMBERS, key: schema::member_key(member.id) });
         }
         is_in_log

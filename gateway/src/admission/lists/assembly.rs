@@ -42,12 +42,11 @@ pub(super) struct ListAssembly {
 
 impl ListAssembly {
     pub(super) fn new(reserved: MemoryReservation, revision: i64) -> ListAssembly {
-        let records = Vec::new();
         ListAssembly {
             reserved,
             revision,
             around: None,
-            records,
+            records: Vec::new(),
             objects: 0,
             bytes: 0,
             count: 0,
