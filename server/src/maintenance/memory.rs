@@ -43,6 +43,7 @@ use parking_lot::Mutex;
 pub use self::allocator::AllocatorControl;
 use self::{
     deletes::DeleteBudget,
+    forwarded_writes::ForwardedAllowance,
     pressure::{KEYS_FULL_PERCENT, KEYS_HIGH_PERCENT, MemoryPressure},
     reclaimer::Reclaimer,
 };
@@ -111,7 +112,7 @@ pub(crate) struct MemoryLimit {
     has_caught_up: AtomicBool,
     delete_budget: Mutex<DeleteBudget>,
     compaction_claimed_at: Mutex<Option<Instant>>,
-    forwarded_warned_at: Mutex<Option<Instant>>,
+    forwarded_allowance: Mutex<ForwardedAllowance>,
 }
 
 impl MemoryLimit {

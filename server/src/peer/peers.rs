@@ -108,7 +108,8 @@ impl Network {
     pub(super) fn receive(&self, mut message: Message) -> Result<(), RejectedMessage> {
         self.vet(&message)?;
         if message.r#type() == MessageType::MsgProp && !message.entries.is_empty() {
-            message.entries.retain(|entry| self.memory.check_forwarded(entry.data().len()).is_ok());
+            let now = Instant::now();
+            message.entries.retain(|entry| self.memory.check_forwarded_write(entry.data().len(), now).is_ok());
             if message.entries.is_empty() {
                 return Err(RejectedMessage::Busy);
             }

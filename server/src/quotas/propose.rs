@@ -75,7 +75,9 @@ impl Member {
         if !self.0.quotas.applies_to(request) {
             return Ok(ForwardedProposal::NotHere);
         }
-        self.memory().check_forwarded(data.len())?;
+        if self.raft_status().role == Role::Leader {
+            self.memory().check_forwarded_write(data.len(), Instant::now())?;
+        }
         let Some(term) = self.admit(request, id, deadline).await? else { return Ok(ForwardedProposal::NotHere) };
         let propose = |raft: &RaftHandle| {
             // The other member evaluates the lists of a txn itself.
