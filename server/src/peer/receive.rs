@@ -159,13 +159,17 @@ impl SnapshotReceiver {
     /// Locks `receiving` for a leader of this term. Returns `None` if the snapshot of the same or a later leader is
     /// being received.
     async fn take_turn(&self, term: u64) -> Option<MutexGuard<'_, bool>> {
-        let turn = self.receiving.try_lock().ok();
-        if turn.is_none() && term <= *self.leader_term.borrow() {
-            return None;
-        }
-        self.leader_term.send_replace(term);
+        let mut turn = None;
+        let is_next = self.leader_term.send_if_modified(|latest| {
+            turn = self.receiving.try_lock().ok();
+            let is_next = turn.is_some() || term > *latest;
+            if is_next {
+                *latest = term;
+            }
+            is_next
+        });
         match turn {
-            None => Some(self.receiving.lock().await),
+            None if is_next => Some(self.receiving.lock().await),
             turn => turn,
         }
     }
