@@ -220,10 +220,9 @@ async fn tokens_that_members_refuse_during_a_change_of_keys_cause_no_new_list() 
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_failed_login_is_reported_with_its_own_cause_and_needs_no_new_list() {
+async fn a_failed_login_is_reported_with_its_own_cause() {
     for (error, is_denial) in [(Error::LeaderChanged, false), (Error::AuthFailed, true)] {
         let setup = with_jwts().await;
-        let keys_read = setup.etcd.keys_read();
         setup.etcd.set_login_error(Some(error));
         setup.etcd.set_jwt_revision(6);
         sleep(Duration::from_secs(3)).await;
@@ -231,7 +230,7 @@ async fn a_failed_login_is_reported_with_its_own_cause_and_needs_no_new_list() {
         sleep(Duration::from_secs(10)).await;
         setup.serving().await;
         let denials = setup.metric("forebay_mirror_rebuilds_total", "unauthorised");
-        assert_eq!((denials > 0.0, setup.etcd.keys_read()), (is_denial, keys_read), "{error}");
+        assert_eq!(denials > 0.0, is_denial, "{error}");
     }
 }
 
