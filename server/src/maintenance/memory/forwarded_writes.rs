@@ -10,7 +10,7 @@ use forebay_proto::Error;
 
 use super::{MemoryLimit, take_turn};
 
-/// Writes up to this size are never dropped. Deletes, compactions and changes of members are among them.
+/// Writes up to this size are never dropped. Usual deletes, compactions and changes of members are among them.
 const SHORT_BYTES_MAX: usize = 1 << 10;
 /// While memory is exhausted, longer writes may take this part of the limit in each interval.
 const ALLOWED_PERCENT: u64 = 1;
