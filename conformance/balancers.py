@@ -16,7 +16,6 @@ from __future__ import annotations
 import argparse
 import collections
 import itertools
-import json
 import os
 import resource
 import shutil
@@ -29,7 +28,17 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from processes import ETCD, PEERS, Part, etcdctl, free_ports, member_command, wait_until
+from processes import (
+    ETCD,
+    PEERS,
+    Part,
+    etcdctl,
+    free_ports,
+    member_command,
+    report_of,
+    wait_for_first_second,
+    wait_until,
+)
 
 NGINX = PEERS / "balancers/nginx"
 # How long errors may go on after a restarted part serves again: clients and health checks have to notice.
@@ -212,22 +221,15 @@ def cycle(number: int, seconds: int, chain: Chain, options: argparse.Namespace, 
     command: list[str | Path] = [options.forebay, "bench", "k8s", f"--endpoints=127.0.0.1:{chain.port}", "--check"]
     command += [f"--check-rate={options.check_rate}", f"--rate={options.rate}", f"--duration={seconds}s"]
     command += ["--conns=4", "--clients=20", "--timeout=5s", "--output=json", f"--seed={number + 1}"]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as bench:
-        assert bench.stdout is not None and bench.stderr is not None
-        # The first progress line comes when the first second has been measured.
-        early = list(itertools.takewhile(lambda line: " %" not in line, bench.stderr))
-        if bench.poll() is not None:
-            raise ChildProcessError(f"`forebay bench` ended early:\n{''.join(early)}")
+    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as bench:
+        wait_for_first_second(bench)
         measured_from = time.time() - 1
         restarts = []
         for place, part in enumerate(chain.parts):
             due = measured_from + 2 + place * (seconds - 2) / len(chain.parts)
             time.sleep(max(0.0, due - time.time()))
             restarts.append(restart(part, signal.SIGKILL if (number + place) % 2 else part.drain))
-        output, said = bench.communicate()
-    if not output:
-        raise ChildProcessError(f"`forebay bench` reports nothing:\n{said}")
-    report = json.loads(output)["targets"][0]
+        report = report_of(bench)
     for check in report["checks"]:
         result.checked += check["operations"]
         result.problems += [f"cycle {number}: {violation}" for violation in check["violations"]]

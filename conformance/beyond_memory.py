@@ -21,9 +21,8 @@ import sys
 import tempfile
 import time
 from pathlib import Path
-from typing import Any
 
-from processes import Part, free_ports, member_command, wait_until
+from processes import Part, free_ports, member_command, report_of, wait_for_first_second, wait_until
 
 VALUE_BYTES = 16 << 10
 # How long a start or a maintenance call may take, in seconds.
@@ -90,24 +89,6 @@ class Cluster:
             self.ctl(member, "snapshot", "save", str(self.directory / "snapshot"))
             (self.directory / "snapshot").unlink()
         return f"{action} {member.name}"
-
-
-def wait_for_first_second(bench: subprocess.Popen[bytes]) -> None:
-    """Waits for the first progress line. Until then, the load needs all members."""
-    assert bench.stderr is not None
-    early = b""
-    for line in bench.stderr:
-        if b" %" in line:
-            return
-        early += line
-    raise ChildProcessError(f"`forebay bench` ended early:\n{early.decode()}")
-
-
-def report_of(bench: subprocess.Popen[bytes]) -> Any:
-    report, errors = bench.communicate()
-    if not report:
-        raise ChildProcessError(f"`forebay bench` has no report:\n{errors.decode()}")
-    return json.loads(report)["targets"][0]
 
 
 def run(cluster: Cluster, options: argparse.Namespace) -> list[str]:

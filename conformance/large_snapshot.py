@@ -17,8 +17,8 @@ import sys
 import tempfile
 from pathlib import Path
 
-from beyond_memory import PATIENCE, Cluster, report_of
-from processes import wait_until
+from beyond_memory import PATIENCE, Cluster
+from processes import report_of, wait_until
 
 LIMIT_MIB = 256
 # These take 55 % of the limit.

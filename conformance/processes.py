@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import os
 import signal
 import socket
@@ -11,6 +12,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 PEERS = Path(os.environ.get("FOREBAY_PEERS", Path.home() / ".cache/forebay-peers"))
 ETCD = PEERS / "3.7/etcd"
@@ -57,6 +59,25 @@ def member_command(
         f"--initial-cluster={members}",
         "--log-level=error",
     ]
+
+
+def wait_for_first_second(bench: subprocess.Popen[bytes]) -> None:
+    """Waits for the first progress line of `forebay bench`. Until then, the load needs all of its endpoints."""
+    assert bench.stderr is not None
+    early = b""
+    for line in bench.stderr:
+        if b" %" in line:
+            return
+        early += line
+    raise ChildProcessError(f"`forebay bench` ended early:\n{early.decode()}")
+
+
+def report_of(bench: subprocess.Popen[bytes]) -> Any:
+    """Waits until `forebay bench --output=json` ends, and returns the report of its first target."""
+    report, errors = bench.communicate()
+    if not report:
+        raise ChildProcessError(f"`forebay bench` has no report:\n{errors.decode()}")
+    return json.loads(report)["targets"][0]
 
 
 @dataclass
