@@ -31,7 +31,10 @@ const SNAPSHOT_PRIORITY: i32 = 10;
 const SNAPSHOT_RATE_MIN: u64 = 256 << 10;
 /// The time by which a client may be late at that rate.
 const SNAPSHOT_GRACE: Duration = Duration::from_secs(30);
-const TOO_SLOW: &str = "the client reads the snapshot too slowly: it must read 256 KiB a second on average";
+/// The longest time in which a client may read nothing, however fast it was before.
+const SNAPSHOT_PAUSE_MAX: Duration = Duration::from_secs(300);
+const TOO_SLOW: &str = "the client reads the snapshot too slowly: it must read 256 KiB a second on average, and pause for \
+                        less than five minutes";
 
 pub(super) async fn status(member: &Member, request: Request) -> Result<Response, Status> {
     rights::unary::<StatusRequest>(member, request).await?;
@@ -155,7 +158,7 @@ pub(super) async fn snapshot(member: &Member, request: Request) -> Result<Respon
         let mut pace = SnapshotPace::new(tokio::time::Instant::now());
         let sent = member.backend().snapshot().and_then(|(size, db)| {
             send_snapshot(&version, size, db, |frame| {
-                let deadline = pace.deadline(frame.len());
+                let deadline = pace.deadline(frame.len(), tokio::time::Instant::now());
                 runtime.block_on(async {
                     tokio::select! {
                         // Check the deadline first, so that a late client is refused even if this thread is late too.
@@ -193,11 +196,11 @@ impl SnapshotPace {
     }
 
     /// The time until which the client must accept the next `len` bytes: the time that the previous bytes take at the
-    /// minimum rate, plus a grace period.
-    fn deadline(&mut self, len: usize) -> tokio::time::Instant {
+    /// minimum rate, plus a grace period. It is capped, because each GiB would let a frozen client stay for an hour.
+    fn deadline(&mut self, len: usize, now: tokio::time::Instant) -> tokio::time::Instant {
         let deadline = self.start + SNAPSHOT_GRACE + Duration::from_secs(self.bytes / SNAPSHOT_RATE_MIN);
         self.bytes += len as u64;
-        deadline
+        deadline.min(now + SNAPSHOT_PAUSE_MAX)
     }
 }
 
@@ -257,6 +260,17 @@ fn put_message(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn progress_earns_a_client_time_but_no_long_pause() {
+        let start = tokio::time::Instant::now();
+        let mut pace = SnapshotPace::new(start);
+        let mut deadline = |len, at| (pace.deadline(len, start + Duration::from_secs(at)) - start).as_secs();
+        assert_eq!(deadline(1 << 20, 0), 30);
+        assert_eq!(deadline(1 << 30, 1), 34);
+        assert_eq!(deadline(1 << 20, 10), 310);
+        assert_eq!(deadline(1 << 20, 309), 609);
+    }
 
     #[test]
     fn a_snapshot_counts_down_and_ends_with_its_hash() {
