@@ -27,14 +27,13 @@ use crate::{
 pub(crate) const DISK_FULL: &str = "the disk is nearly full";
 
 impl Member {
-    /// Fails if the backend quota, the disk or the memory has no room for a write of this size. Unless only memory is
-    /// short, also raises the NOSPACE alarm and waits until it is raised. Memory may be short on this member alone.
+    /// Fails if the backend quota, the disk or the memory has no room for a write of this size, or if memory is
+    /// exhausted for the moment. For the quota and the disk, also raises the NOSPACE alarm and waits until it is
+    /// raised. Memory raises no alarm, because it may be short on this member alone.
     pub(crate) async fn check_space(&self, cost: u64) -> Result<(), Error> {
         self.memory().check_room()?;
         // The check at the start of a call is not enough, because many calls may begin before their data arrives.
-        if self.memory().is_exhausted() {
-            return Err(Error::TooManyRequests);
-        }
+        self.memory().check_not_exhausted()?;
         self.check_db_space(cost).await
     }
 

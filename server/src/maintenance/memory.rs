@@ -162,6 +162,11 @@ impl MemoryLimit {
         self.used.load(Ordering::Relaxed) >= self.part(REFUSE_PERCENT)
     }
 
+    /// Fails with "too many requests" while memory is exhausted.
+    pub(crate) fn check_not_exhausted(&self) -> Result<(), Error> {
+        if self.is_exhausted() { Err(Error::TooManyRequests) } else { Ok(()) }
+    }
+
     /// Fails if there is no memory to load this many bytes for a read. The threads that load can be faster than
     /// [`GROWTH_MAX`], so they measure too.
     pub(crate) fn check_load(&self, bytes: usize) -> Result<(), Error> {
@@ -169,7 +174,7 @@ impl MemoryLimit {
             self.loaded.store(0, Ordering::Relaxed);
             resident().inspect(|used| self.used.store(*used, Ordering::Relaxed));
         }
-        if self.is_exhausted() { Err(Error::TooManyRequests) } else { Ok(()) }
+        self.check_not_exhausted()
     }
 
     /// Returns true while evictions alone can keep the process from slowing down.

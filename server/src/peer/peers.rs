@@ -107,7 +107,7 @@ impl Network {
     /// them, so they time out at their member.
     pub(super) fn receive(&self, mut message: Message) -> Result<(), RejectedMessage> {
         self.vet(&message)?;
-        if message.r#type() == MessageType::MsgProp && !message.entries.is_empty() {
+        if message.r#type() == MessageType::MsgProp && self.memory.is_exhausted() && !message.entries.is_empty() {
             let now = Instant::now();
             message.entries.retain(|entry| self.memory.check_forwarded_write(entry.data().len(), now).is_ok());
             if message.entries.is_empty() {

@@ -133,7 +133,7 @@ impl SnapshotReceiver {
         let unsaved = |error: &dyn std::fmt::Display| {
             (StatusCode::INTERNAL_SERVER_ERROR, format!("failed to save KV snapshot ({error})"))
         };
-        let Some(mut is_closed) = self.take_turn(message.term()).await.filter(|is_closed| !**is_closed) else {
+        let Some(mut is_closed) = self.lock_for_term(message.term()).await.filter(|is_closed| !**is_closed) else {
             return Err(unsaved(&"another snapshot is being received"));
         };
         let (from, index, began) = (id_text(message.from()), metadata.index(), Instant::now());
@@ -158,7 +158,7 @@ impl SnapshotReceiver {
 
     /// Locks `receiving` for a leader of this term. Returns `None` if the snapshot of the same or a later leader is
     /// being received.
-    async fn take_turn(&self, term: u64) -> Option<MutexGuard<'_, bool>> {
+    async fn lock_for_term(&self, term: u64) -> Option<MutexGuard<'_, bool>> {
         let mut turn = None;
         let is_next = self.leader_term.send_if_modified(|latest| {
             turn = self.receiving.try_lock().ok();

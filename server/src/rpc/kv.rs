@@ -203,9 +203,7 @@ pub(super) async fn range_stream(member: &Member, request: Request) -> Result<Re
     let check = move |chunk: Result<RangeChunk, ReadError>| {
         let chunk = chunk?;
         owner.auth().confirm(&caller)?;
-        if owner.memory().is_exhausted() {
-            return Err(Error::TooManyRequests.into());
-        }
+        owner.memory().check_not_exhausted()?;
         // A chunk with cold values is short, or is cut when it is sorted.
         if !chunk.is_cold() {
             owner.memory().check_response(factor * chunk.encoded_len(&ResponseHeader::default()))?;
