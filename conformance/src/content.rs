@@ -90,8 +90,8 @@ fn put(key: String, lease: i64) -> PutRequest {
     PutRequest { value: format!("value of {key}").into(), key: key.into(), lease, ..Default::default() }
 }
 
-/// Returns a lease ID whose bytes are ASCII, and whose varint has no byte that begins a UTF-8 sequence. Dumps print both
-/// with quotes. Which other characters a tool can print depends on its Unicode tables.
+/// Returns a lease ID whose bytes are ASCII, and whose varint has no byte that begins a UTF-8 sequence. Dumps print
+/// both with quotes. Which other characters a tool can print depends on its Unicode tables.
 fn ascii_id() -> i64 {
     rand::random::<i64>() & 0x7f7e_7d7b_776f_5f3f
 }

@@ -34,8 +34,8 @@ use crate::{
     target::{ROOT_PASSWORD, Target, TargetKind},
 };
 
-/// Time limit for a request of an attack. It only detects a hang: etcd 3.4 needs three CPU seconds for some of them, and
-/// may get a small share of a core.
+/// Time limit for a request of an attack. It only detects a hang: etcd 3.4 needs three CPU seconds for some of them,
+/// and may get a small share of a core.
 const LIMIT: Duration = Duration::from_secs(60);
 /// Time limit for a normal client's request. On an idle machine, a request takes a few milliseconds.
 const LATENCY_MAX: Duration = Duration::from_secs(5);

@@ -148,7 +148,8 @@ pub async fn renew_during_elections(cycles: usize, seed: u64) -> anyhow::Result<
     Ok(LeaseSurvival { renewals, lapsed, gone_after })
 }
 
-/// Renews a lease until `should_stop` is set. Returns the number of successful renewals, and when the last one was sent.
+/// Renews a lease until `should_stop` is set. Returns the number of successful renewals, and when the last one was
+/// sent.
 async fn keep_alive(
     channel: Channel,
     id: i64,

@@ -116,7 +116,8 @@ fn print_error(text: &str) {
 fn dispatch(words: Vec<Bytes>, environment: &[(String, String)], host: HostFunctions) -> CommandResult {
     let (path, rest) = CommandPath::root(&ROOT).find(words);
     let mut given = ParsedArguments::read(path, &rest)?;
-    // As in etcdctl, an unknown first word is an error even with --help. Scripts ask in this way whether a command exists.
+    // As in etcdctl, an unknown first word is an error even with --help. Scripts ask in this way whether a command
+    // exists.
     let is_unknown = given.path.name == ROOT.name && !given.words.is_empty();
     if given.is("help") && !is_unknown {
         return Ok(screen::print_line(help::page(&host.program, &given.path).trim_end())?);

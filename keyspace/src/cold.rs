@@ -1,11 +1,11 @@
 //! Values that are in the db file and not in memory.
 //!
-//! A member stores more data than fits in memory by dropping values that are in its db file. Such a *cold* version keeps
-//! its key, its numbers and its lease. So counts, watches, compactions and most compares need no disk.
+//! A member stores more data than fits in memory by dropping values that are in its db file. Such a *cold* version
+//! keeps its key, its numbers and its lease. So counts, watches, compactions and most compares need no disk.
 //!
-//! A result may contain cold versions. Then it also has [`ColdValues`], which can read their values even if a compaction
-//! removes them from the file in the meantime. The caller loads the values before it writes the result, on a thread that
-//! may wait for the disk.
+//! A result may contain cold versions. Then it also has [`ColdValues`], which can read their values even if a
+//! compaction removes them from the file in the meantime. The caller loads the values before it writes the result, on a
+//! thread that may wait for the disk.
 
 use std::{
     fmt,
@@ -28,7 +28,8 @@ pub trait ValueStore: fmt::Debug + Send + Sync {
 
 /// The records in one state of the db file.
 pub trait PinnedRecords: fmt::Debug + Send + Sync {
-    /// Calls `found` for each revision that exists. `revisions` ascends, and may contain duplicates. Waits for the disk.
+    /// Calls `found` for each revision that exists. `revisions` ascends, and may contain duplicates. Waits for the
+    /// disk.
     fn read(&self, revisions: &[Revision], found: &mut OnRecord<'_>) -> Result<(), ValueError>;
 }
 
@@ -185,8 +186,8 @@ impl ColdValues {
         ColdValues(Arc::new(StorePin { store: store.clone(), records: Mutex::new(Some(store.pin())), load_max }))
     }
 
-    /// Lets the db file reuse the space of removed records. Later loads read its state at that time, in which records may
-    /// be missing.
+    /// Lets the db file reuse the space of removed records. Later loads read its state at that time, in which records
+    /// may be missing.
     pub fn unpin(&self) {
         *self.0.records.lock() = None;
     }

@@ -197,10 +197,12 @@ impl Evictor {
         self.memory = KeyspaceMemory { keys: total - values, values };
     }
 
-    /// Replaces the evicted versions in the history by cold ones. Otherwise the history would keep the values in memory.
+    /// Replaces the evicted versions in the history by cold ones. Otherwise the history would keep the values in
+    /// memory.
     ///
     /// All changes since the last eviction began are searched, because one that was not published then may hold a
-    /// version that it evicted. Of the older ones, only `revisions` are: those that wrote or replaced an evicted version.
+    /// version that it evicted. Of the older ones, only `revisions` are: those that wrote or replaced an evicted
+    /// version.
     fn evict_from_history(&self, mut revisions: Vec<i64>) {
         let cool = |version: &Version| {
             self.reader.copy_in_tree(version).filter(Version::is_cold).unwrap_or_else(|| version.without_value())

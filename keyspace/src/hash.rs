@@ -31,8 +31,8 @@ pub(crate) const KEPT_MAX: usize = 10;
 /// Maximum size of the records that are loaded together, not counting the last one.
 const GROUP_BYTES_MAX: usize = 1 << 20;
 
-/// A hash sorts a quarter of its entries at a time, but at least this many. All at once would take a fifth as much memory
-/// as the keys do.
+/// A hash sorts a quarter of its entries at a time, but at least this many. All at once would take a fifth as much
+/// memory as the keys do.
 const SORTED_MIN: usize = 64;
 
 /// Longer values are read from the db file for a hash, if some values are cold.

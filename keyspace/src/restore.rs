@@ -154,8 +154,8 @@ struct KeyPosition {
     index: u32,
 }
 
-/// The number of bytes of a key that [`sort`] compares eight at a time. A larger value needs more stack, because keys may be
-/// as long as a request.
+/// The number of bytes of a key that [`sort`] compares eight at a time. A larger value needs more stack, because keys
+/// may be as long as a request.
 const SORT_DEPTH_MAX: usize = 512;
 
 /// Sorts by key, then by index. All keys must have the same first `depth` bytes.

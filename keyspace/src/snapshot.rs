@@ -68,7 +68,8 @@ impl<'s> Snapshot<'s> {
     /// Loads the values of cold versions, for the few requests whose result depends on values. Waits for the disk.
     ///
     /// # Panics
-    /// In a write txn, if a value cannot be read. The member must stop then, because other members have applied the txn.
+    /// In a write txn, if a value cannot be read. The member must stop then, because other members have applied the
+    /// txn.
     pub fn load(&self, versions: &mut [Version]) -> Result<(), Error> {
         let Some(values) = self.cold_values(&*versions, RecordForm::Full) else { return Ok(()) };
         match (values.load(versions), self.kind) {

@@ -168,8 +168,8 @@ impl Keyspace {
         self.pending.is_empty() && self.shared.compacted() == self.compacted
     }
 
-    /// Call this before the db file is replaced by that of a leader's snapshot. Until [`Keyspace::replace`], readers get
-    /// the values of the present state from the old file.
+    /// Call this before the db file is replaced by that of a leader's snapshot. Until [`Keyspace::replace`], readers
+    /// get the values of the present state from the old file.
     pub fn hold_values(&self) {
         self.shared.cold.hold();
     }

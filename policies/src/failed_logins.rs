@@ -65,8 +65,8 @@ impl FailedLoginLimiter {
         known.map(|(_, allowed)| allowed.saturating_duration_since(now)).max().unwrap_or_default()
     }
 
-    /// Records a failed login. Logins that were already running when the limit was reached count too: each limiter holds
-    /// two bursts, and the second one is this debt.
+    /// Records a failed login. Logins that were already running when the limit was reached count too: each limiter
+    /// holds two bursts, and the second one is this debt.
     pub fn failed(&mut self, now: Instant, address: IpAddr, user: &[u8], password: &[u8]) {
         self.clock.0.advance(now.saturating_duration_since(self.clock.1));
         self.clock.1 = self.clock.1.max(now);

@@ -1,7 +1,7 @@
 //! Every method of etcd's API: one row with the facts that a member, a gateway and policies need.
 //!
-//! A test compares the table with the descriptors. A method that a new release of etcd adds fails that test until it has
-//! a row. A gateway forwards methods without a row too, and treats them as [`OTHER`], the most delicate kind.
+//! A test compares the table with the descriptors. A method that a new release of etcd adds fails that test until it
+//! has a row. A gateway forwards methods without a row too, and treats them as [`OTHER`], the most delicate kind.
 
 use std::{fmt, str::FromStr};
 
@@ -41,8 +41,8 @@ pub enum Scope {
     Member,
 }
 
-/// The kind of load that a method puts on the upstream. Reads and writes wait for different resources, so each kind has a
-/// concurrency limit of its own.
+/// The kind of load that a method puts on the upstream. Reads and writes wait for different resources, so each kind has
+/// a concurrency limit of its own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Work {
     Read,
@@ -58,8 +58,8 @@ pub enum Work {
 pub enum Priority {
     /// The call may wait or be refused.
     Ordinary,
-    /// The call is never shed or queued. Refusing or delaying it would break what it keeps alive, or take the operator's
-    /// tools away. No rule applies, only a loose limit per client.
+    /// The call is never shed or queued. Refusing or delaying it would break what it keeps alive, or take the
+    /// operator's tools away. No rule applies, only a loose limit per client.
     Reserved,
 }
 
@@ -285,8 +285,8 @@ impl Rpc {
         self.lists() || matches!(self, Rpc::DeleteRange | Rpc::Txn)
     }
 
-    /// Returns true if the call is a single raft proposal, so that a refusal for overload means that nothing has changed.
-    /// A lock, for example, takes several steps.
+    /// Returns true if the call is a single raft proposal, so that a refusal for overload means that nothing has
+    /// changed. A lock, for example, takes several steps.
     pub fn is_one_proposal(self) -> bool {
         matches!(self, Rpc::Put | Rpc::DeleteRange | Rpc::Txn | Rpc::LeaseGrant | Rpc::LeaseRevoke)
     }

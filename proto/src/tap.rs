@@ -24,7 +24,8 @@ pub fn value_length(put: &PutRequest) -> usize {
     length.unwrap_or(0).min(VALUE_MAX)
 }
 
-/// Reads the next line into `text`. Returns `false` at the end. A line that is too long is cut, so it is not valid JSON.
+/// Reads the next line into `text`. Returns `false` at the end. A line that is too long is cut, so it is not valid
+/// JSON.
 ///
 /// Events that cannot be read are returned as missed requests. A full disk or a killed tap leaves an incomplete line,
 /// to which the next tap may have appended its first event. Earlier releases also wrote long keys in full.

@@ -75,8 +75,8 @@ pub struct Config {
     pub max_txn_ops: usize,
     /// The size of the db file, in bytes, at which writes are refused; `None` for no quota.
     pub quota_backend_bytes: Option<u64>,
-    /// The memory that this process may use, in bytes; 0 for no limit. `None` derives it from the machine. Values beyond
-    /// it stay in the db file.
+    /// The memory that this process may use, in bytes; 0 for no limit. `None` derives it from the machine. Values
+    /// beyond it stay in the db file.
     pub memory_limit: Option<u64>,
     /// The controls with which the member returns free memory to the system.
     pub allocator: crate::AllocatorControl,

@@ -60,7 +60,8 @@ impl Member {
         request: InternalRaftRequest,
         deadline: Deadline,
     ) -> impl Future<Output = Result<Outcome, Status>> + Send + use<'a> {
-        // This member may lag behind a change of permissions. That matters during an alarm, when older releases check none.
+        // This member may lag behind a change of permissions. That matters during an alarm, when older releases check
+        // none.
         let is_surely_allowed =
             || self.check_proposal(caller, &request).is_ok() && !self.is_alarm_raised(AlarmType::Nospace);
         let is_forbidden = alarms::check(&request, |alarm| self.is_alarm_raised(alarm)).is_err();

@@ -1,9 +1,9 @@
 //! The findings of a running process about itself and its cluster, for the console and the health pages.
 //!
-//! `GET /forebay/v1/doctor` returns all problems. `/health` names the worst failure in its `reason`, and `/readyz?verbose`
-//! lists those of the cluster. Both keep their status: a load balancer must not give up a gateway because one of the
-//! members behind it is down. Both respond at once, with the last findings. If these are old, new ones
-//! are collected for the next request.
+//! `GET /forebay/v1/doctor` returns all problems. `/health` names the worst failure in its `reason`, and
+//! `/readyz?verbose` lists those of the cluster. Both keep their status: a load balancer must not give up a gateway
+//! because one of the members behind it is down. Both respond at once, with the last findings. If these are old, new
+//! ones are collected for the next request.
 
 use std::{cmp::Reverse, sync::Arc, time::Duration};
 

@@ -45,7 +45,8 @@ const FAULTS: [(Fault, bool, &str); 13] = [
 const RECOVERY: Duration = Duration::from_secs(2);
 /// The limit for steps without a promised time, and for the unoptimized binary.
 const WAIT_MAX: Duration = Duration::from_secs(10);
-/// The CPU time of an idle gateway, as a part of one core. The unoptimized binary of the tests may take three times more.
+/// The CPU time of an idle gateway, as a part of one core. The unoptimized binary of the tests may take three times
+/// more.
 const IDLE_MAX: f64 = 0.02;
 const IDLE: Duration = Duration::from_secs(5);
 /// A read as JSON. The key is `k`.

@@ -11,8 +11,8 @@ pub(crate) fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
 }
 
-/// Returns the names of the tests in these files or folders. In `conformance/tests`, only the entries of `tests!` tables
-/// run. Elsewhere, tests are the functions with a test attribute.
+/// Returns the names of the tests in these files or folders. In `conformance/tests`, only the entries of `tests!`
+/// tables run. Elsewhere, tests are the functions with a test attribute.
 pub(crate) fn test_names(paths: &[&str]) -> io::Result<BTreeSet<String>> {
     let mut names = BTreeSet::new();
     let conformance_tests = root().join("conformance/tests");

@@ -62,8 +62,8 @@ pub(super) fn confine(
         *request.body_mut() = Body::full(grpc::framed(&message));
         return Ok(Some(message));
     }
-    // This is a stream, or a message that cannot be read. No part of the latter is forwarded, because the upstream might
-    // be able to read it. An empty message shows if the client may call this method at all.
+    // This is a stream, or a message that cannot be read. No part of the latter is forwarded, because the upstream
+    // might be able to read it. An empty message shows if the client may call this method at all.
     namespace.rewrite_request(rpc, Bytes::new())?;
     let body = mem::take(request.body_mut());
     let messages = Messages::<()>::new(request.headers(), body, message_bytes_max);

@@ -1,8 +1,8 @@
 //! Drafts a rule that limits one client, prefix and method: `/forebay/v1/draft`.
 //!
 //! The draft is checked like a policy file before it is shown. It matches nothing but the traffic in question, and only
-//! counts until the operator enforces it. Traffic that the active policy protects gets no draft, because the draft would
-//! come before the protecting rule.
+//! counts until the operator enforces it. Traffic that the active policy protects gets no draft, because the draft
+//! would come before the protecting rule.
 
 use forebay_policies::{
     Client, ClientName, Cost, ExpectedObjects, Limits, Mode, OnLimit, Policy, Request, Rpc, Rule, Scope, Subject, Work,

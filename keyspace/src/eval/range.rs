@@ -145,8 +145,8 @@ impl FirstVersions {
     }
 }
 
-/// An order by value. It is applied when the values are loaded, not by the evaluation. So a txn that writes does not wait
-/// for the disk, and members that only apply the txn load nothing.
+/// An order by value. It is applied when the values are loaded, not by the evaluation. So a txn that writes does not
+/// wait for the disk, and members that only apply the txn load nothing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ValueOrder {
     is_descending: bool,

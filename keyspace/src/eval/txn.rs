@@ -70,7 +70,8 @@ pub fn compares_value_ranges(request: &TxnRequest) -> bool {
         || ops(request).any(|op| matches!(&op.request, Some(Request::RequestTxn(txn)) if compares_value_ranges(txn)))
 }
 
-/// Evaluates the compares and checks of a Txn, and runs no operation. This reads the values on which its effect depends.
+/// Evaluates the compares and checks of a Txn, and runs no operation. This reads the values on which its effect
+/// depends.
 pub fn dry_run(snapshot: &Snapshot<'_>, request: &TxnRequest) -> Result<(), Error> {
     TxnPlan::checked(snapshot, &|_| true, request).map(drop)
 }

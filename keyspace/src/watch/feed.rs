@@ -1,9 +1,9 @@
 //! Private feeds: they deliver revisions to a watcher that the shared history does not have.
 //!
 //! A mirror has only the recent past of its upstream. If a watcher begins before that, or falls behind it, an upstream
-//! watch of its own feeds it. The stream's owner opens this watch when [`super::WatchStream::take_feed_command`] asks for it.
-//! When the watcher has reached the history, at a revision boundary, it continues with the history, and later with the
-//! hub:
+//! watch of its own feeds it. The stream's owner opens this watch when [`super::WatchStream::take_feed_command`] asks
+//! for it. When the watcher has reached the history, at a revision boundary, it continues with the history, and later
+//! with the hub:
 //!
 //! ```text
 //! fed       ... 17 18 | 21 25        next = 26

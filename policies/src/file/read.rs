@@ -113,8 +113,8 @@ impl ReadDocument {
         is_damaged(if is_key(key, &INDEPENDENT_KEYS) { key } else { entry })
     }
 
-    /// Repairs the document or an entry of a named list with a placeholder. Returns `None` for other errors. Entries are
-    /// never removed, so their indices stay those of the file.
+    /// Repairs the document or an entry of a named list with a placeholder. Returns `None` for other errors. Entries
+    /// are never removed, so their indices stay those of the file.
     fn fill_in(&mut self, root: &mut Value, path: &[PathStep], what: &str) -> Option<()> {
         let (node, number) = match path {
             [] => (root, 0),

@@ -16,8 +16,8 @@ use crate::{
     mvccpb::{Event, KeyValue},
 };
 
-/// Converts a request to protobuf and back to JSON, in the form of etcd's JSON gateway. Converting the result again gives
-/// the same text.
+/// Converts a request to protobuf and back to JSON, in the form of etcd's JSON gateway. Converting the result again
+/// gives the same text.
 fn understood(path: &str, body: &[u8]) -> Result<String, Error> {
     let route = Route::find(path).expect("a path of the table");
     let mut values = Values::default();

@@ -18,8 +18,8 @@ use crate::raft::QueueError;
 
 /// The bcrypt cost for passwords that an entry of etcd 3.4 has in plain text.
 const ENTRY_COST: u32 = 10;
-/// The factor by which the limits of [`FailedLoginLimiter`] are raised. An address may be that of a gateway, which limits its
-/// own clients.
+/// The factor by which the limits of [`FailedLoginLimiter`] are raised. An address may be that of a gateway, which
+/// limits its own clients.
 const CLIENTS: u32 = 5;
 /// The maximum length of a password. bcrypt ignores all bytes after it.
 const BYTES_MAX: usize = 72;

@@ -33,7 +33,8 @@ pub(crate) type LoadedKeys = Vec<RestorePiece>;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum LoadedValues {
     All,
-    /// Large values stay in the file until they are read. The file is refused if the rest needs more bytes than `limit`.
+    /// Large values stay in the file until they are read. The file is refused if the rest needs more bytes than
+    /// `limit`.
     Small {
         limit: u64,
     },

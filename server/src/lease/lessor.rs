@@ -109,8 +109,8 @@ impl Lessor {
         self.leases.contains_key(&id)
     }
 
-    /// Returns true if the caller must propose the revoke of this lease, because it has expired. Other callers get false
-    /// until `retry_at`: a second revoke could remove a new lease with the same ID.
+    /// Returns true if the caller must propose the revoke of this lease, because it has expired. Other callers get
+    /// false until `retry_at`: a second revoke could remove a new lease with the same ID.
     pub fn claim_revoke(&mut self, id: i64, now: Instant, retry_at: Instant) -> bool {
         let is_due = |lease: &&mut Box<Lease>| {
             lease.expiry.is_some_and(|expiry| expiry <= now) && lease.revoke_retry.is_none_or(|retry| retry <= now)

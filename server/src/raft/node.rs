@@ -167,8 +167,8 @@ impl Node {
         self.raw.step(message).map_err(|_| StepError::ProposalDropped)
     }
 
-    /// Requests an index at which a read is linearizable. The index is returned in [`AfterPersist::reads`] with the same
-    /// context. The response may get lost; then ask again with a new context.
+    /// Requests an index at which a read is linearizable. The index is returned in [`AfterPersist::reads`] with the
+    /// same context. The response may get lost; then ask again with a new context.
     pub(super) fn read_index(&mut self, context: u64) {
         self.raw.read_index(context.to_be_bytes().to_vec());
     }

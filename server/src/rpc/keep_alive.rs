@@ -1,7 +1,7 @@
 //! The stream of lease renewals.
 //!
-//! Each renewal waits for a quorum. One client may have thousands of leases, so the renewals of a stream run at the same
-//! time and share that wait. Their responses keep the order of the requests.
+//! Each renewal waits for a quorum. One client may have thousands of leases, so the renewals of a stream run at the
+//! same time and share that wait. Their responses keep the order of the requests.
 
 mod queue;
 

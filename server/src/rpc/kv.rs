@@ -282,8 +282,8 @@ fn as_delete(request: &request_op::Request) -> Option<&DeleteRangeRequest> {
 
 /// Reads the cold values on which a write depends, before it is proposed.
 ///
-/// Apply reads them again, but then from the page cache, so other writes do not wait for the disk. And a value that this
-/// member cannot read fails only the request; in apply, it stops the member.
+/// Apply reads them again, but then from the page cache, so other writes do not wait for the disk. And a value that
+/// this member cannot read fails only the request; in apply, it stops the member.
 async fn read_values_first(member: &Member, caller: &Caller, txn: &TxnRequest) -> Result<(), Status> {
     let is_allowed = || member.auth().authorize(caller, |rights| rights.txn(txn, &member.0.lessor)).is_ok();
     if !(member.reader().has_cold_values() && eval::depends_on_values(txn) && is_allowed()) {

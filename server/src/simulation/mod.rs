@@ -12,8 +12,8 @@
 //! Then all faults are repaired. The cluster must become idle, and all members must have the same data.
 //!
 //! [`world`] has the queue of future events, and [`member`] is one machine. [`faults`] and [`damage`] inject faults.
-//! [`clients`] and [`watchers`] use the cluster. [`invariants`] compares all responses and events with [`model`], a simple
-//! model of the log. [`plan`] chooses a different mixture of faults for each seed.
+//! [`clients`] and [`watchers`] use the cluster. [`invariants`] compares all responses and events with [`model`], a
+//! simple model of the log. [`plan`] chooses a different mixture of faults for each seed.
 //!
 //! `SEED=n` runs a test with one seed only. `HOURS=n` runs as many seeds as needed to simulate that time.
 

@@ -1,5 +1,5 @@
-//! Every field of every request, at its limit and beyond. An accepted request is in the log of all members, so every member
-//! must be able to apply it, and to apply it again after a restart.
+//! Every field of every request, at its limit and beyond. An accepted request is in the log of all members, so every
+//! member must be able to apply it, and to apply it again after a restart.
 
 use std::{collections::HashMap, time::Duration};
 

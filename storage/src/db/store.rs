@@ -222,8 +222,8 @@ impl<'s> Pages<'s> {
         self.get_within(id, last - id + widest)
     }
 
-    /// Returns the child of a branch page, and reads no other. If the next child lies close behind it, the pages between
-    /// them are probably its overflow, so they are read with the same call.
+    /// Returns the child of a branch page, and reads no other. If the next child lies close behind it, the pages
+    /// between them are probably its overflow, so they are read with the same call.
     pub(super) fn get_only_child(&mut self, parent: &Page, index: usize) -> Result<Page> {
         let id = parent.child(index);
         let distance = (index + 1 < parent.count()).then(|| parent.child(index + 1).wrapping_sub(id));

@@ -32,8 +32,8 @@ pub(super) struct Writer {
 
 /// The write transaction. Only one can be open. Dropping it discards its changes.
 ///
-/// Changes are kept in memory, up to about 4 MiB for each bucket, or more with long values. Beyond that they are written to the file, where no
-/// reader sees them before the commit.
+/// Changes are kept in memory, up to about 4 MiB for each bucket, or more with long values. Beyond that they are
+/// written to the file, where no reader sees them before the commit.
 #[derive(Debug)]
 pub struct WriteTxn<'db> {
     writer: MutexGuard<'db, Writer>,

@@ -1,8 +1,8 @@
 //! Frees the space of a large deleted file without slowing down syncs of other files on the same disk.
 //!
-//! The file system frees all blocks of a deleted file when it is closed, and passes them on to the disk if it is mounted
-//! with `discard`. For a gigabyte, that takes a second, and syncs of the log wait meanwhile. So the file is truncated in
-//! small steps first.
+//! The file system frees all blocks of a deleted file when it is closed, and passes them on to the disk if it is
+//! mounted with `discard`. For a gigabyte, that takes a second, and syncs of the log wait meanwhile. So the file is
+//! truncated in small steps first.
 
 use std::{
     fs::File,
@@ -21,8 +21,8 @@ const LEFT_TO_OTHERS: u32 = 2;
 /// With less free space, the next write or the disarming of an alarm may depend on the file's space.
 const FREE_MIN: u64 = 512 << 20;
 
-/// Starts a thread that empties a deleted file. Returns `None` for a small file, on a disk that needs the space at once,
-/// and for a file that is still in use: under another name, or by a program that copies it.
+/// Starts a thread that empties a deleted file. Returns `None` for a small file, on a disk that needs the space at
+/// once, and for a file that is still in use: under another name, or by a program that copies it.
 pub(super) fn free_gradually(file: &File) -> io::Result<Option<JoinHandle<io::Result<()>>>> {
     free_on_disk_with(file, rustix::fs::fstatvfs(file).map_or(u64::MAX, |disk| disk.f_bavail * disk.f_frsize))
 }

@@ -1,7 +1,7 @@
 //! The keys under which the db file stores versions.
 
-/// A key in bucket [`KEY`](super::KEY): the main and the sub revision, big-endian, with `_` between them. A tombstone's key ends
-/// with `t`.
+/// A key in bucket [`KEY`](super::KEY): the main and the sub revision, big-endian, with `_` between them. A tombstone's
+/// key ends with `t`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RevisionKey {
     bytes: [u8; 18],

@@ -249,8 +249,8 @@ fn is_small(admitted: &AdmittedRequest) -> bool {
     admitted.cost.seats == 1 && admitted.bytes() < LONG_WRITE && response_memory(admitted) <= SMALL
 }
 
-/// Returns true for the first call, and then for one in [`SAMPLED`]. Each thread counts for itself, so that no cache line
-/// is shared.
+/// Returns true for the first call, and then for one in [`SAMPLED`]. Each thread counts for itself, so that no cache
+/// line is shared.
 fn is_sampled() -> bool {
     thread_local!(static CALLS: Cell<u32> = const { Cell::new(0) });
     CALLS.replace((CALLS.get() + 1) % SAMPLED) == 0

@@ -38,7 +38,8 @@ const STREAM_STALL_MAX: Duration = Duration::from_secs(5);
 
 const RANGE_STREAM: &str = "/etcdserverpb.KV/RangeStream";
 
-/// Lists the ranges at `revision`, also into an empty `file`. Fails if the records need more than `max_bytes` of memory.
+/// Lists the ranges at `revision`, also into an empty `file`. Fails if the records need more than `max_bytes` of
+/// memory.
 pub(super) async fn list(
     caller: &UpstreamCaller,
     user: &mut GatewayUser,

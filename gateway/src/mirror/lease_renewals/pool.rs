@@ -101,8 +101,8 @@ impl StreamPool {
         Ok(())
     }
 
-    /// Ends a stream if all clients that waited for it are gone. Otherwise clients that reconnect during an outage would
-    /// leave more and more streams behind.
+    /// Ends a stream if all clients that waited for it are gone. Otherwise clients that reconnect during an outage
+    /// would leave more and more streams behind.
     pub(super) fn abort_if_abandoned(&mut self, id: StreamId) {
         if self.streams.get(&id).is_some_and(|stream| stream.pending.is_abandoned()) {
             self.release(id);

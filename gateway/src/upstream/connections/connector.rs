@@ -74,8 +74,8 @@ pub struct PlainConnector;
 #[derive(Clone)]
 pub struct TlsConnector(pub tls::Connector);
 
-/// Connects to the endpoint's Unix socket, or to the first of its addresses that accepts. That address is returned as it
-/// was found. The stream's peer address may be another one, as 127.0.0.1 is for 0.0.0.0.
+/// Connects to the endpoint's Unix socket, or to the first of its addresses that accepts. That address is returned as
+/// it was found. The stream's peer address may be another one, as 127.0.0.1 is for 0.0.0.0.
 async fn open_plain(endpoint: &Address, found: Vec<SocketAddr>) -> io::Result<OpenedStream> {
     if let Some(path) = &endpoint.socket {
         return Ok(OpenedStream::plain(UnixStream::connect(path).await?, None));

@@ -27,8 +27,8 @@ pub struct SimpleTokens {
     table: Mutex<Table>,
 }
 
-/// The remembered tokens. While auth is enabled, every call looks one up. This takes 35 ns, and 190 ns in a cache of `moka`.
-/// Such a cache also has a clock of its own, but here the caller passes the time.
+/// The remembered tokens. While auth is enabled, every call looks one up. This takes 35 ns, and 190 ns in a cache of
+/// `moka`. Such a cache also has a clock of its own, but here the caller passes the time.
 ///
 /// Invariant: every token of `known` is in `due` once. `due` may also have tokens that no longer exist.
 #[derive(Debug, Default)]
