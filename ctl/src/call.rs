@@ -18,9 +18,10 @@ use crate::{
     go,
     host::{HostFunctions, TlsFiles, UtlFailure},
     outcome::{CommandResult, Failure, status},
-    password,
+    output_thread, password,
     print::{Printable, Printer},
-    process, screen,
+    process,
+    screen::{self, Style},
 };
 
 /// The function that runs a command.
@@ -51,6 +52,12 @@ impl Call {
     /// Prints a response in the selected format.
     pub fn print(&self, answer: &impl Printable) -> CommandResult {
         self.printer()?.print(answer)
+    }
+
+    /// Like [`Call::print`], for a command that has started the [`output_thread`].
+    pub async fn print_async(&self, answer: &impl Printable) -> CommandResult {
+        let page = self.printer()?.page(answer, Style::stdout())?;
+        Ok(output_thread::run(move || page.print()).await?)
     }
 
     /// Returns the deadline for a request, from `--command-timeout`.

@@ -14,6 +14,7 @@ mod help;
 mod host;
 mod kubernetes;
 mod outcome;
+mod output_thread;
 mod password;
 mod print;
 mod process;
@@ -136,6 +137,7 @@ fn dispatch(words: Vec<Bytes>, environment: &[(String, String)], host: HostFunct
     let done = tokio::task::LocalSet::new().block_on(&runtime, run(call));
     // Do not wait for threads that still read standard input or connect.
     runtime.shutdown_background();
+    output_thread::finish();
     done
 }
 

@@ -10,6 +10,8 @@ use std::{
     time::{Duration, Instant},
 };
 
+use crate::output_thread;
+
 /// Settings for the output.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Style {
@@ -105,7 +107,7 @@ impl Page {
 
     /// Prints the text to standard error. Errors are ignored.
     pub fn print_error(&self) {
-        let _ = io::stderr().lock().write_all(&self.bytes);
+        write_error(self.bytes.clone());
     }
 }
 
@@ -133,6 +135,11 @@ pub fn print_hint(text: &str) {
         page.line("");
         page.print_error();
     }
+}
+
+/// Writes to standard error, on the output thread if it runs. Errors are ignored.
+fn write_error(bytes: Vec<u8>) {
+    output_thread::run_detached(move || _ = io::stderr().lock().write_all(&bytes));
 }
 
 /// Escapes control characters and bytes that are not text.
@@ -181,8 +188,7 @@ impl Progress {
             self.is_drawn = true;
             let mut page = Page::new(Style::stderr());
             page.add(text.as_bytes());
-            let line = [b"\r\x1b[K", page.bytes()].concat();
-            let _ = io::stderr().lock().write_all(&line);
+            write_error([b"\r\x1b[K", page.bytes()].concat());
         }
     }
 

@@ -48,7 +48,7 @@ const PUTS: &str =
     r#"grpc_server_handled_total{grpc_code="OK",grpc_method="Put",grpc_service="etcdserverpb.KV",grpc_type="unary"}"#;
 
 /// The value of a series on a page of metrics.
-async fn metric(target: &Target, series: &str) -> anyhow::Result<u64> {
+pub(crate) async fn metric(target: &Target, series: &str) -> anyhow::Result<u64> {
     let page = http::Call::get("/metrics").send(target.member).await?.body_text();
     let line = page.lines().find_map(|line| line.strip_prefix(series));
     // A counter that is still zero may be absent.

@@ -29,7 +29,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use crate::{exit_within, harness::tests};
+use crate::{bench::metric, exit_within, harness::tests};
 
 tests! {
     Light elect_runs_a_command_only_while_it_leads;
@@ -45,6 +45,8 @@ tests! {
     Light a_waiting_lock_leaves_a_member_that_is_cut_off = network::isolated(cut_off_waiting_locks());
     Light a_compaction_does_not_end_a_mirror_that_is_still_copying;
     Light a_signal_ends_lock_and_elect_at_every_step_before_their_command;
+    Light a_lock_is_renewed_while_its_output_is_not_read;
+    Light a_warning_that_is_not_read_stops_neither_renewals_nor_elect;
     Light a_txn_outlasts_a_restart_while_it_is_typed;
     Light a_closed_pipe_is_not_a_success;
     Light a_dial_timeout_of_zero_is_no_limit;
@@ -308,6 +310,68 @@ async fn a_signal_ends_lock_and_elect_at_every_step_before_their_command() -> an
         assert_eq!(keys, (Some(0), String::new()), "{words:?}, step {step}");
     }
     Ok(())
+}
+
+/// Starts `forebay ctl` with standard output and standard error on a full socket. Returns the socket's other end too.
+fn spawn_unread(endpoints: &str, words: &[&str]) -> anyhow::Result<(KillOnDrop, UnixStream)> {
+    let (mut full, reader) = UnixStream::pair()?;
+    full.set_nonblocking(true)?;
+    while full.write(b"x").is_ok() {}
+    full.set_nonblocking(false)?;
+    let mut command = Command::new(peers::forebay()?);
+    command.arg("ctl").args(words).env("ETCDCTL_ENDPOINTS", endpoints);
+    command.stdout(OwnedFd::from(full.try_clone()?)).stderr(OwnedFd::from(full));
+    Ok((KillOnDrop(command.spawn()?), reader))
+}
+
+/// Waits until a condition holds.
+async fn wait_for(what: &str, holds: impl AsyncFn() -> anyhow::Result<bool>) -> anyhow::Result<()> {
+    let waiting = async {
+        while !holds().await? {
+            sleep(Duration::from_millis(50)).await;
+        }
+        Ok(())
+    };
+    timeout(LIMIT, waiting).await.with_context(|| format!("timed out waiting for {what}"))?
+}
+
+/// Returns the number of lease renewals since the member's start.
+async fn renewals(target: &Target) -> anyhow::Result<u64> {
+    metric(target, "etcd_debugging_lease_renewed_total").await
+}
+
+async fn a_lock_is_renewed_while_its_output_is_not_read() -> anyhow::Result<()> {
+    require(&[TargetKind::Server])?;
+    let target = Target::start(TargetKind::Server, &[]).await?;
+    let _lock = spawn_unread(&target.url(), &["lock", "--ttl=24", "--dial-timeout=60s", "name"])?;
+    // The first renewal comes before the key is printed.
+    wait_for("the second renewal", async || Ok(renewals(&target).await? >= 2)).await
+}
+
+async fn a_warning_that_is_not_read_stops_neither_renewals_nor_elect() -> anyhow::Result<()> {
+    require(&[TargetKind::Server])?;
+    let mut target = Target::start(TargetKind::Server, &[]).await?;
+    let (url, dir) = (target.url(), tempfile::tempdir()?);
+    let granted = run(&url, &["lease", "grant", "600", "--command-timeout=60s"], "")?.1;
+    let lease = granted.split(' ').nth(1).context("a lease is granted")?;
+    // The file exists while the command runs.
+    let file = dir.path().join("leads");
+    let script = r#"trap 'rm "$0"; exit' TERM; touch "$0"; while kill -0 $PPID 2>&-; do sleep 0.1; done"#;
+    let words = ["elect", "--dial-timeout=60s", "job", "me", "--", "sh", "-c", script, &file.to_string_lossy()];
+    let (mut leader, output) = spawn_unread(&url, &words)?;
+    wait_for("the command", async || Ok(file.exists())).await?;
+
+    target.kill();
+    let _keep_alive = spawn_unread(&url, &["lease", "keep-alive", "--dial-timeout=600s", lease])?;
+    // Both print a warning after 5 s without a connection.
+    sleep(Duration::from_secs(7)).await;
+    target.restart().await?;
+    assert_eq!(run(&url, &["del", "--prefix", "job/", "--command-timeout=60s"], "")?.0, Some(0));
+    wait_for("the end of the command", async || Ok(!file.exists())).await?;
+    let printed = timeout(LIMIT, spawn_blocking(move || std::io::read_to_string(output))).await???;
+    assert!(printed.ends_with("Error: elect: leadership lost\n"), "{printed}");
+    assert_eq!(exit_code(&mut leader).await?, Some(1));
+    wait_for("a renewal", async || Ok(renewals(&target).await? >= 1)).await
 }
 
 async fn a_txn_outlasts_a_restart_while_it_is_typed() -> anyhow::Result<()> {

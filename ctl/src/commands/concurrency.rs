@@ -29,7 +29,7 @@ use crate::{
     call::{Call, os_string, wait_with_notice, without_timeout},
     client::{Client, Error, KeepAlive, RetryPolicy, WatchEvents, WatchMessage, WithoutLeader, stubs},
     outcome::{CommandResult, Failure, status},
-    process,
+    output_thread, process,
 };
 
 /// The TTL of an election's lease, in seconds.
@@ -50,10 +50,12 @@ struct Session {
 }
 
 impl Session {
-    async fn begin(client: Rc<Client>, ttl: i64) -> Result<Session, Error> {
+    /// Grants the lease and starts its renewals. It also starts the [`output_thread`], so that no write delays them.
+    async fn begin(client: Rc<Client>, ttl: i64) -> Result<Session, Failure> {
+        output_thread::start()?;
         let ask = LeaseGrantRequest { ttl, id: 0 };
         let send = async |channel, ask| stubs::lease(channel).lease_grant(ask).await;
-        let lease = client.call(RetryPolicy::Safe, None, ask, send).await?.id;
+        let lease = without_timeout(client.call(RetryPolicy::Safe, None, ask, send)).await?.id;
         let (sender, is_over) = watch::channel(false);
         let mut renewals = KeepAlive::new(client.clone(), lease);
         tokio::task::spawn_local(async move {
@@ -217,7 +219,7 @@ pub async fn lock(call: Rc<Call>) -> CommandResult {
     };
     let client = call.client().await?;
     let ttl = Some(call.given.int("ttl")).filter(|ttl| *ttl > 0).unwrap_or(ELECTION_TTL);
-    let session = without_timeout(Session::begin(client, ttl)).await?;
+    let session = Session::begin(client, ttl).await?;
     let mut stop = Box::pin(call.stop_signal()?);
     let own_key = unless_stopped(&session, &mut stop, wait_in_line(&session, name, Bytes::new())).await?;
     let Some(held) = unless_stopped(&session, &mut stop, own_key.read()).await? else {
@@ -230,7 +232,7 @@ pub async fn lock(call: Rc<Call>) -> CommandResult {
             vec![("ETCD_LOCK_KEY", os_string(&own_key.key)), ("ETCD_LOCK_REV", revision.to_string().into())];
         return leave_after(process::run(command, variables).await, &own_key).await;
     }
-    call.print(&held)?;
+    call.print_async(&held).await?;
     tokio::select! {
         () = stop => Ok(own_key.leave().await?),
         () = session.lost() => Err(Failure::new(status::ERROR, "session expired")),
@@ -256,13 +258,13 @@ pub async fn elect(call: Rc<Call>) -> CommandResult {
 }
 
 async fn campaign(call: &Call, name: &Bytes, proposal: &Bytes, command: &[Bytes]) -> CommandResult {
-    let session = without_timeout(Session::begin(call.client().await?, ELECTION_TTL)).await?;
+    let session = Session::begin(call.client().await?, ELECTION_TTL).await?;
     let mut stop = Box::pin(call.stop_signal()?);
     let own_key = unless_stopped(&session, &mut stop, wait_in_line(&session, name, proposal.clone())).await?;
     if !command.is_empty() {
         return run_as_leader(command, &session, &own_key, stop).await;
     }
-    call.print(&unless_stopped(&session, &mut stop, own_key.read()).await?.unwrap_or_default())?;
+    call.print_async(&unless_stopped(&session, &mut stop, own_key.read()).await?.unwrap_or_default()).await?;
     tokio::select! {
         () = stop => Ok(own_key.leave().await?),
         () = session.lost() => Err(Failure::new(status::ERROR, "elect: session expired")),

@@ -10,6 +10,7 @@ use crate::{
     client::{Error, KeepAlive, RetryPolicy, stubs},
     go,
     outcome::{CommandResult, Failure, status},
+    output_thread,
     print::{ChangeResponse, Format, LeaseTimeToLive},
     screen,
 };
@@ -78,6 +79,7 @@ pub async fn keep_alive(call: Rc<Call>) -> CommandResult {
         let renewed = without_timeout(KeepAlive::once(client, id)).await;
         return call.print(&without_connection(renewed)?);
     }
+    output_thread::start()?;
     let mut renewals = KeepAlive::new(client, id);
     // The renewals go on while nobody reads the output. As in etcd's Go client, their responses are dropped then.
     let (queue, mut responses) = mpsc::channel(16);
@@ -86,12 +88,11 @@ pub async fn keep_alive(call: Rc<Call>) -> CommandResult {
             let _ = queue.try_send(renewed);
         }
     });
-    let printer = call.printer()?;
     while let Some(renewed) = responses.recv().await {
-        task::spawn_blocking(move || printer.print(&renewed)).await.map_err(std::io::Error::other)??;
+        call.print_async(&renewed).await?;
     }
-    if printer.format == Format::Simple {
-        screen::print_line(&format!("lease {id:016x} expired or revoked."))?;
+    if call.printer()?.format == Format::Simple {
+        output_thread::run(move || screen::print_line(&format!("lease {id:016x} expired or revoked."))).await?;
     }
     Ok(())
 }
