@@ -21,11 +21,17 @@ static IS_STARTING: LazyLock<Arc<AtomicBool>> = LazyLock::new(|| Arc::new(Atomic
 pub enum StopSignal {
     Interrupt,
     Terminate,
+    /// SIGHUP. It stops commands, but not roles.
+    Hangup,
 }
 
 impl StopSignal {
     fn of(signal: i32) -> StopSignal {
-        if signal == signal::SIGINT { StopSignal::Interrupt } else { StopSignal::Terminate }
+        match signal {
+            signal::SIGINT => StopSignal::Interrupt,
+            signal::SIGHUP => StopSignal::Hangup,
+            _ => StopSignal::Terminate,
+        }
     }
 
     /// The signal's name as Go prints it.
@@ -33,6 +39,7 @@ impl StopSignal {
         match self {
             StopSignal::Interrupt => "interrupt",
             StopSignal::Terminate => "terminated",
+            StopSignal::Hangup => "hangup",
         }
     }
 }
@@ -54,6 +61,12 @@ pub enum ProcessKind {
 }
 
 impl ProcessKind {
+    /// Starts to catch the signals that stop this kind of process.
+    fn stop_signals(self) -> io::Result<Signals> {
+        let hangup = (matches!(self, ProcessKind::Command) && stops_at_hangup()).then_some(signal::SIGHUP);
+        Signals::new([signal::SIGINT, signal::SIGTERM].into_iter().chain(hangup))
+    }
+
     fn exit_status(self, signal: i32) -> i32 {
         match self {
             ProcessKind::Role => 0,
@@ -77,12 +90,12 @@ pub fn take_over() {
     IS_STARTING.store(false, Ordering::SeqCst);
 }
 
-/// Waits for SIGINT or SIGTERM. After the first signal, a second one ends the process at once. The process also ends at
-/// once if it still runs after `at_most`.
+/// Waits for SIGINT or SIGTERM, and in a command also for SIGHUP. After the first signal, SIGINT or SIGTERM ends the
+/// process at once. The process also ends at once if it still runs after `at_most`.
 ///
 /// The signals have a thread of their own, because the tasks that delay the shutdown may block all other threads.
 pub async fn stop(kind: ProcessKind, at_most: Option<Duration>) -> io::Result<StopSignal> {
-    let mut signals = Signals::new([signal::SIGINT, signal::SIGTERM])?;
+    let mut signals = kind.stop_signals()?;
     take_over();
     let (sender, receiver) = oneshot::channel();
     thread::Builder::new().name("signals".to_owned()).spawn(move || {
@@ -97,7 +110,8 @@ pub async fn stop(kind: ProcessKind, at_most: Option<Duration>) -> io::Result<St
                 end_by(first, kind);
             });
         }
-        if let Some(next) = stops.next() {
+        // A terminal that closes can cause SIGHUP twice: from the shell, and from the kernel.
+        if let Some(next) = stops.find(|next| *next != StopSignal::Hangup) {
             end_by(next, kind);
         }
     })?;
@@ -106,11 +120,7 @@ pub async fn stop(kind: ProcessKind, at_most: Option<Duration>) -> io::Result<St
 
 /// Runs `clean_up` before SIGINT, SIGTERM or SIGHUP ends the process. It is for commands that do not wait for [`stop`].
 pub fn clean_up_at_stop(clean_up: impl FnOnce() + Send + 'static) -> io::Result<()> {
-    let mut signals = Signals::new([signal::SIGINT, signal::SIGTERM])?;
-    // A command that `nohup` has started must survive the end of its terminal.
-    if is_ignored(signal::SIGHUP) == Some(false) {
-        signals.add_signal(signal::SIGHUP)?;
-    }
+    let mut signals = ProcessKind::Command.stop_signals()?;
     take_over();
     let wait = move || {
         if let Some(signal) = signals.forever().next() {
@@ -119,6 +129,11 @@ pub fn clean_up_at_stop(clean_up: impl FnOnce() + Send + 'static) -> io::Result<
         }
     };
     thread::Builder::new().name("signals".to_owned()).spawn(wait).map(drop)
+}
+
+/// Returns true if SIGHUP should stop a command. A command that `nohup` has started must survive its terminal.
+pub fn stops_at_hangup() -> bool {
+    is_ignored(signal::SIGHUP) == Some(false)
 }
 
 /// Returns whether this process ignores a signal, if the system tells.
@@ -133,6 +148,7 @@ pub fn end_by(stop: StopSignal, kind: ProcessKind) -> ! {
     let signal = match stop {
         StopSignal::Interrupt => signal::SIGINT,
         StopSignal::Terminate => signal::SIGTERM,
+        StopSignal::Hangup => signal::SIGHUP,
     };
     end_by_number(signal, kind)
 }

@@ -82,8 +82,14 @@ async fn a_gateway_without_an_upstream_is_alive_but_not_ready() {
 
 #[test]
 fn an_interrupted_demo_leaves_no_files_and_no_processes() {
+    interrupt_demo(Signal::TERM);
+    interrupt_demo(Signal::HUP);
+}
+
+fn interrupt_demo(signal: Signal) {
     let dir = tempfile::tempdir().unwrap();
-    let mut demo = Command::new(program());
+    let mut demo = Command::new("env");
+    demo.arg("--default-signal=HUP").arg(program());
     let mut demo = demo.arg("demo").env("TMPDIR", dir.path()).stderr(Stdio::piped()).spawn().unwrap();
     let mut progress = BufReader::new(demo.stderr.take().unwrap()).lines().map(Result::unwrap);
     assert!(progress.any(|line| line.starts_with("writing")));
@@ -92,8 +98,8 @@ fn an_interrupted_demo_leaves_no_files_and_no_processes() {
         |path: &Path| fs::read_to_string(path).is_ok_and(|line| line.contains(dir.path().to_str().unwrap()));
     let members: Vec<_> = members.filter(|path| names_dir(path)).collect();
 
-    kill_process(Pid::from_child(&demo), Signal::TERM).unwrap();
-    assert_eq!(demo.wait().unwrap().signal(), Some(Signal::TERM.as_raw()));
+    kill_process(Pid::from_child(&demo), signal).unwrap();
+    assert_eq!(demo.wait().unwrap().signal(), Some(signal.as_raw()));
     assert_eq!((members.len(), members.iter().filter(|path| path.exists()).count()), (3, 0));
     assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
 }

@@ -30,7 +30,9 @@ tests! {
 const KINDS: [TargetKind; 2] = [TargetKind::Etcd(Release::V3_7), TargetKind::Server];
 
 fn bench(args: &[&str]) -> anyhow::Result<Command> {
-    let mut command = Command::new(peers::forebay()?);
+    let mut command = Command::new("env");
+    // The tests may run under `nohup`.
+    command.arg("--default-signal=HUP").arg(peers::forebay()?);
     command.arg("bench").args(args).args(["--quiet", "--warm-up=0s"]);
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
     Ok(command)
@@ -195,7 +197,9 @@ async fn exit_statuses_and_reports_follow_the_flags() -> anyhow::Result<()> {
 async fn a_run_that_ends_early_reports_what_it_measured() -> anyhow::Result<()> {
     require(&[TargetKind::Server])?;
     within(async {
-        for processes in ["--processes=1", "--processes=2"] {
+        for (processes, signal) in
+            [("--processes=1", Signal::TERM), ("--processes=2", Signal::TERM), ("--processes=2", Signal::HUP)]
+        {
             let target = Target::start(TargetKind::Server, &[]).await?;
             let endpoint = format!("--endpoints={}", target.client);
             let load =
@@ -203,9 +207,9 @@ async fn a_run_that_ends_early_reports_what_it_measured() -> anyhow::Result<()> 
             while metric(&target, PUTS).await? < 125 {
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
-            kill_process(Pid::from_child(&load), Signal::TERM)?;
+            kill_process(Pid::from_child(&load), signal)?;
             let output = load.wait_with_output()?;
-            ensure!(output.status.signal() == Some(15) && output.stderr.is_empty(), "{output:?}");
+            ensure!(output.status.signal() == Some(signal.as_raw()) && output.stderr.is_empty(), "{output:?}");
             let report: Value = serde_json::from_slice(&output.stdout)?;
             let puts = report["targets"][0]["series"]["put"]["operations"].as_u64();
             ensure!(puts > Some(0) && report["unfinished"] == "stopped by a signal", "{report:#}");
