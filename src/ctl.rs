@@ -29,6 +29,7 @@ pub fn run(program: &str, words: &[String], environment: &Environment, utl: RunU
         check_urls,
         utl,
         take_over_signals: signals::take_over,
+        stops_at_hangup: signals::stops_at_hangup,
     };
     forebay_ctl::run(words, environment, host)
 }

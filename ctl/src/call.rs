@@ -67,7 +67,12 @@ impl Call {
 
     /// Waits for SIGINT or SIGTERM. From this call on, these signals no longer end the process.
     pub fn stop_signal(&self) -> io::Result<impl Future<Output = ()> + use<>> {
-        let stop = process::stop_signal()?;
+        self.stop_signal_with(false)
+    }
+
+    /// Like [`Call::stop_signal`]. With `hangup`, it also waits for SIGHUP, unless the process ignores that signal.
+    pub fn stop_signal_with(&self, hangup: bool) -> io::Result<impl Future<Output = ()> + use<>> {
+        let stop = process::stop_signal(hangup && (self.host.stops_at_hangup)())?;
         (self.host.take_over_signals)();
         Ok(stop)
     }

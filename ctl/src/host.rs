@@ -52,4 +52,6 @@ pub struct HostFunctions {
     pub utl: RunUtl,
     /// Tells the host that the command handles SIGINT and SIGTERM from now on.
     pub take_over_signals: fn(),
+    /// Returns true if SIGHUP should stop a command. It is false under `nohup`.
+    pub stops_at_hangup: fn() -> bool,
 }

@@ -51,13 +51,16 @@ pub async fn run_until(
     check_exit(child.wait().await.map_err(failure)?)
 }
 
-/// Waits for SIGINT or SIGTERM. Commands use [`Call::stop_signal`](crate::call::Call::stop_signal).
-pub fn stop_signal() -> io::Result<impl Future<Output = ()>> {
+/// Waits for SIGINT or SIGTERM, and optionally for SIGHUP. Commands use
+/// [`Call::stop_signal`](crate::call::Call::stop_signal).
+pub fn stop_signal(with_hangup: bool) -> io::Result<impl Future<Output = ()>> {
     let [mut interrupt, mut terminate] = [signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?];
+    let mut hangup = with_hangup.then(|| signal(SignalKind::hangup())).transpose()?;
     Ok(async move {
         tokio::select! {
             _ = interrupt.recv() => {}
             _ = terminate.recv() => {}
+            Some(()) = async { hangup.as_mut()?.recv().await } => {}
         }
     })
 }

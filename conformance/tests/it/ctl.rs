@@ -47,6 +47,7 @@ tests! {
     Light a_signal_ends_lock_and_elect_at_every_step_before_their_command;
     Light a_lock_is_renewed_while_its_output_is_not_read;
     Light a_warning_that_is_not_read_stops_neither_renewals_nor_elect;
+    Light sighup_ends_the_command_of_elect_unless_it_is_ignored;
     Light a_txn_outlasts_a_restart_while_it_is_typed;
     Light a_closed_pipe_is_not_a_success;
     Light a_dial_timeout_of_zero_is_no_limit;
@@ -372,6 +373,20 @@ async fn a_warning_that_is_not_read_stops_neither_renewals_nor_elect() -> anyhow
     assert!(printed.ends_with("Error: elect: leadership lost\n"), "{printed}");
     assert_eq!(exit_code(&mut leader).await?, Some(1));
     wait_for("a renewal", async || Ok(renewals(&target).await? >= 1)).await
+}
+
+async fn sighup_ends_the_command_of_elect_unless_it_is_ignored() -> anyhow::Result<()> {
+    require(&[TargetKind::Server])?;
+    let target = Target::start(TargetKind::Server, &[]).await?;
+    for (option, tenths, expected) in [("--default-signal=HUP", 300, "TERM\n"), ("--ignore-signal=HUP", 10, "")] {
+        let script =
+            format!("trap 'echo TERM; exit' TERM; kill -HUP $PPID; for n in $(seq {tenths}); do sleep 0.1; done");
+        let mut elect = Command::new("env");
+        elect.arg(option).arg(peers::forebay()?).args(["ctl", "elect", "--endpoints", &target.url()]);
+        let output = elect.args(["job", "me", "--", "sh", "-c", &script]).output()?;
+        assert!(output.status.success() && output.stdout == expected.as_bytes(), "{option}: {output:?}");
+    }
+    Ok(())
 }
 
 async fn a_txn_outlasts_a_restart_while_it_is_typed() -> anyhow::Result<()> {

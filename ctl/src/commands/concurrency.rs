@@ -259,7 +259,8 @@ pub async fn elect(call: Rc<Call>) -> CommandResult {
 
 async fn campaign(call: &Call, name: &Bytes, proposal: &Bytes, command: &[Bytes]) -> CommandResult {
     let session = Session::begin(call.client().await?, ELECTION_TTL).await?;
-    let mut stop = Box::pin(call.stop_signal()?);
+    // If SIGHUP ended this process, the program would go on under the next leader.
+    let mut stop = Box::pin(call.stop_signal_with(!command.is_empty())?);
     let own_key = unless_stopped(&session, &mut stop, wait_in_line(&session, name, proposal.clone())).await?;
     if !command.is_empty() {
         return run_as_leader(command, &session, &own_key, stop).await;
