@@ -48,6 +48,7 @@ tests! {
     Light a_lock_is_renewed_while_its_output_is_not_read;
     Light a_warning_that_is_not_read_stops_neither_renewals_nor_elect;
     Light sighup_ends_the_command_of_elect_unless_it_is_ignored;
+    Light a_signal_ends_elect_when_it_cannot_resign;
     Light a_txn_outlasts_a_restart_while_it_is_typed;
     Light a_closed_pipe_is_not_a_success;
     Light a_dial_timeout_of_zero_is_no_limit;
@@ -386,6 +387,23 @@ async fn sighup_ends_the_command_of_elect_unless_it_is_ignored() -> anyhow::Resu
         let output = elect.args(["job", "me", "--", "sh", "-c", &script]).output()?;
         assert!(output.status.success() && output.stdout == expected.as_bytes(), "{option}: {output:?}");
     }
+    Ok(())
+}
+
+async fn a_signal_ends_elect_when_it_cannot_resign() -> anyhow::Result<()> {
+    require(&[TargetKind::Server])?;
+    let mut target = Target::start(TargetKind::Server, &[]).await?;
+    let script = "trap 'exit 3' TERM; echo leads; while kill -0 $PPID; do sleep 0.1; done";
+    let words = ["elect", "--dial-timeout=60s", "job", "me", "--", "sh", "-c", script];
+    let mut leader = KillOnDrop(spawn(&target.url(), &words)?);
+    lines_before(&mut leader, "leads").await?;
+    target.kill();
+    // A request on the old connection would fail at once. The warning shows that the connection is gone.
+    let mut errors = BufReader::new(leader.stderr.take().context("stderr is piped")?).lines();
+    let warning = timeout(LIMIT, spawn_blocking(move || errors.next())).await??.context("a warning")??;
+    assert!(warning.ends_with("still trying"), "{warning}");
+    leader.signal(Signal::TERM)?;
+    assert_eq!(exit_code(&mut leader).await?, Some(3));
     Ok(())
 }
 

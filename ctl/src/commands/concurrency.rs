@@ -23,6 +23,7 @@ use forebay_proto::{
     mvccpb::event::EventType,
     prefix_end,
 };
+use futures::FutureExt as _;
 use tokio::sync::watch;
 
 use crate::{
@@ -38,7 +39,7 @@ const ELECTION_TTL: i64 = 60;
 /// The pause before a leader watches its key again, after the server has ended the watch.
 const REWATCH_PAUSE: Duration = Duration::from_millis(500);
 
-/// How long a command that gives up tries to revoke its lease.
+/// How long a command that gives up tries to revoke its lease or to delete its key.
 const REVOKE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A lease that is renewed until the value is dropped.
@@ -204,9 +205,8 @@ async fn wait_in_line(session: &Session, name: &Bytes, value: Bytes) -> Result<W
     Ok(own_key)
 }
 
-/// Deletes the key after a program has ended. The program's exit status becomes the command's.
-async fn leave_after(ended: Result<(), process::ProcessFailure>, own_key: &WaitingKey) -> CommandResult {
-    let left = own_key.leave().await;
+/// Returns the command's result from the end of its program and the deletion of its key. The program's failure wins.
+fn result_of(ended: Result<(), process::ProcessFailure>, left: Result<(), Error>) -> CommandResult {
     match ended {
         Ok(()) => Ok(left?),
         Err(ended) => Err(Failure::new(ended.status.unwrap_or(status::ERROR), ended.text)),
@@ -230,7 +230,9 @@ pub async fn lock(call: Rc<Call>) -> CommandResult {
         let revision = held.header.map_or(0, |header| header.revision);
         let variables =
             vec![("ETCD_LOCK_KEY", os_string(&own_key.key)), ("ETCD_LOCK_REV", revision.to_string().into())];
-        return leave_after(process::run(command, variables).await, &own_key).await;
+        let ended = process::run(command, variables).await;
+        // Like etcdctl, this waits for a server without a time limit.
+        return result_of(ended, own_key.leave().await);
     }
     call.print_async(&held).await?;
     tokio::select! {
@@ -260,7 +262,7 @@ pub async fn elect(call: Rc<Call>) -> CommandResult {
 async fn campaign(call: &Call, name: &Bytes, proposal: &Bytes, command: &[Bytes]) -> CommandResult {
     let session = Session::begin(call.client().await?, ELECTION_TTL).await?;
     // If SIGHUP ended this process, the program would go on under the next leader.
-    let mut stop = Box::pin(call.stop_signal_with(!command.is_empty())?);
+    let mut stop = call.stop_signal_with(!command.is_empty())?.shared();
     let own_key = unless_stopped(&session, &mut stop, wait_in_line(&session, name, proposal.clone())).await?;
     if !command.is_empty() {
         return run_as_leader(command, &session, &own_key, stop).await;
@@ -277,7 +279,7 @@ async fn run_as_leader(
     command: &[Bytes],
     session: &Session,
     own_key: &WaitingKey,
-    mut stop: impl Future<Output = ()> + Unpin,
+    mut stop: impl Future<Output = ()> + Clone + Unpin,
 ) -> CommandResult {
     let deposed = || Failure::new(status::ERROR, "elect: leadership lost");
     let found = tokio::select! {
@@ -302,13 +304,24 @@ async fn run_as_leader(
     let mut is_deposed = false;
     let must_end = async {
         is_deposed = tokio::select! {
-            () = stop => false,
+            () = stop.clone() => false,
             () = session.lost() => true,
             () = deleted => true,
         };
     };
     let ended = process::run_until(command, variables, must_end).await;
-    if is_deposed { Err(deposed()) } else { leave_after(ended, own_key).await }
+    if is_deposed {
+        return Err(deposed());
+    }
+    let not_resigned = |why: &str| Err(Error::Local(format!("elect: could not resign: {why}")));
+    let left = tokio::select! {
+        biased;
+        left = own_key.leave() => left,
+        () = session.lost() => not_resigned("session expired"),
+        // The signal may be the one that has ended the program.
+        () = stop.then(|()| tokio::time::sleep(REVOKE_TIMEOUT)) => not_resigned("context canceled"),
+    };
+    result_of(ended, left)
 }
 
 /// Prints the current leader, and each later one.
