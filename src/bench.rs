@@ -34,6 +34,10 @@ pub fn run(args: &[String]) -> Result<ExitCode, (u8, Vec<Problem>)> {
         config::Invocation::Run(bench) => bench,
     };
     if bench.share.is_none() {
+        let problems: Vec<Problem> = bench.settings.report.iter().filter_map(|path| missing_directory(path)).collect();
+        if !problems.is_empty() {
+            return Err((2, problems));
+        }
         warn_about_idle_flags("bench", &bench.idle_flags);
         print_problems("bench", &bench.range_warnings());
     }
@@ -41,6 +45,12 @@ pub fn run(args: &[String]) -> Result<ExitCode, (u8, Vec<Problem>)> {
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
     let ended = runtime.context("cannot start threads").and_then(|runtime| runtime.block_on(load(&bench, args)));
     ended.map_err(failed)
+}
+
+/// Returns a problem if the directory of a report file does not exist.
+fn missing_directory(path: &str) -> Option<Problem> {
+    let dir = Path::new(path).parent().filter(|dir| !dir.as_os_str().is_empty() && !dir.is_dir())?;
+    Some(Problem::new(format!("--report={path}: there is no directory {}", dir.display())))
 }
 
 async fn load(bench: &BenchConfig, args: &[String]) -> anyhow::Result<ExitCode> {
@@ -99,11 +109,16 @@ async fn load(bench: &BenchConfig, args: &[String]) -> anyhow::Result<ExitCode> 
 /// Prints the report, writes its files, and checks the conditions.
 async fn publish(mut report: Report, bench: &BenchConfig, view: &ProgressView) -> anyhow::Result<ExitCode> {
     name_targets(&mut report, &bench.settings).await;
-    let printed = print(&render(&report, &bench.settings.output)?);
+    let printed = render(&report, &bench.settings.output).map(|text| print(&text));
+    let mut all_written = true;
     for path in &bench.settings.report {
         let form = Path::new(path).extension().and_then(|extension| extension.to_str()).unwrap_or_default();
-        fs::write(path, render(&report, form)?).with_context(|| format!("cannot write {path}"))?;
+        if let Err(error) = render(&report, form).and_then(|text| Ok(fs::write(path, text)?)) {
+            print_problems("bench", &[Problem::new(format!("cannot write {path}: {error:#}"))]);
+            all_written = false;
+        }
     }
+    let printed = printed?;
     if let Some(reason) = &report.unfinished {
         bail!("the run ended early: {reason}");
     }
@@ -128,7 +143,7 @@ async fn publish(mut report: Report, bench: &BenchConfig, view: &ProgressView) -
             }
         }
     }
-    Ok(if all_hold { printed } else { ExitCode::FAILURE })
+    Ok(if all_hold && all_written { printed } else { ExitCode::FAILURE })
 }
 
 /// Names each target and its version. A name on the command line is used first.

@@ -24,6 +24,7 @@ tests! {
     OwnCore every_workload_runs_on_etcd_and_on_forebay;
     Light exit_statuses_and_reports_follow_the_flags;
     Light a_run_that_ends_early_reports_what_it_measured;
+    Light a_bad_report_path_does_not_lose_a_run;
     Light a_run_outlasts_its_token;
 }
 
@@ -214,6 +215,21 @@ async fn a_run_that_ends_early_reports_what_it_measured() -> anyhow::Result<()> 
             let puts = report["targets"][0]["series"]["put"]["operations"].as_u64();
             ensure!(puts > Some(0) && report["unfinished"] == "stopped by a signal", "{report:#}");
         }
+        Ok(())
+    })
+    .await
+}
+
+async fn a_bad_report_path_does_not_lose_a_run() -> anyhow::Result<()> {
+    require(&[TargetKind::Server])?;
+    within(async {
+        let (target, dir) = (Target::start(TargetKind::Server, &[]).await?, tempfile::tempdir()?);
+        let endpoint = format!("--endpoints={}", target.client);
+        let run = |report| anyhow::Ok(bench(&["put", &endpoint, "--total=5", report])?.current_dir(&dir).output()?);
+        let refused = run("--report=missing/report.html,report.json")?;
+        ensure!(refused.status.code() == Some(2) && refused.stdout.is_empty(), "{refused:?}");
+        let failed = run("--report=/dev/full,report.json")?;
+        ensure!(failed.status.code() == Some(1) && dir.path().join("report.json").exists(), "{failed:?}");
         Ok(())
     })
     .await
