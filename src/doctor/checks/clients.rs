@@ -94,9 +94,16 @@ fn uncountable_quota(facts: &Facts) -> Option<Finding> {
     })
 }
 
+/// The usage of a quota's budget at one endpoint. One that refuses data is greater than all others.
+#[derive(Clone, Copy, PartialEq, PartialOrd)]
+struct BudgetUsage {
+    refuses_data: bool,
+    percent: f64,
+}
+
 fn fullest_quota(facts: &Facts) -> Option<Finding> {
     // Several endpoints may report the same budget. The highest usage counts.
-    let mut used: BTreeMap<[String; 3], (f64, &Endpoint, String)> = BTreeMap::new();
+    let mut used: BTreeMap<[String; 3], (BudgetUsage, &Endpoint, String)> = BTreeMap::new();
     for endpoint in &facts.endpoints {
         let Some(page) = &endpoint.page else { continue };
         let name = |labels: Labels<'_>| ["quota", "prefix", "resource"].map(|label| labels.get(label));
@@ -104,6 +111,8 @@ fn fullest_quota(facts: &Facts) -> Option<Finding> {
             page.samples("forebay_quota_used").map(|(labels, used)| (name(labels), used)).collect();
         let shadow = page.samples("forebay_quota_enforced").filter(|(_, enforced)| *enforced == 0.0);
         let shadow: BTreeSet<String> = shadow.map(|(labels, _)| labels.get("quota")).collect();
+        // A gateway of release 0.1.0 does not show which quotas are in Shadow mode.
+        let knows_modes = is_member_alone(endpoint) || page.sum("forebay_quota_enforced").is_some();
         for (labels, hard) in page.samples("forebay_quota_hard") {
             let budget = name(labels);
             let amount = amounts.get(&budget).copied().unwrap_or(0.0);
@@ -111,20 +120,22 @@ fn fullest_quota(facts: &Facts) -> Option<Finding> {
             if !shadow.contains(quota) {
                 let evidence = format!("{quota} at {prefix} uses {amount:.0} of {hard:.0} {resource}");
                 let percent = amount / hard.max(1.0) * 100.0;
-                if used.get(&budget).is_none_or(|(most, ..)| percent > *most) {
-                    used.insert(budget, (percent, endpoint, evidence));
+                let usage = BudgetUsage { refuses_data: knows_modes && percent >= 100.0, percent };
+                if used.get(&budget).is_none_or(|(most, ..)| usage > *most) {
+                    used.insert(budget, (usage, endpoint, evidence));
                 }
             }
         }
     }
     let total = used.len();
-    let full = used.values().filter(|(percent, ..)| *percent >= 100.0).count();
-    let (percent, endpoint, evidence) = used.into_values().max_by(|a, b| a.0.total_cmp(&b.0))?;
+    let full = used.values().filter(|(usage, ..)| usage.refuses_data).count();
+    let (usage, endpoint, evidence) = used.into_values().reduce(|a, b| if a.0 > b.0 { a } else { b })?;
     let next = match is_member_alone(endpoint) {
         true => facts.access.metrics(&endpoint.url, "^forebay_quota_"),
         false => facts.access.observe("quota", "quota", &endpoint.url),
     };
-    Some(match percent {
+    Some(match usage.percent {
+        100.0.. if full == 0 => warn("quotas", format!("refuses new data unless in Shadow mode: {evidence}"), next),
         100.0.. => fail("quotas", format!("{full} of {total} quotas are full and refuse new data: {evidence}"), next),
         QUOTA_WARN_PERCENT.. => warn("quotas", format!("nearly full: {evidence}"), next),
         _ => pass("quotas", format!("the fullest quota has room: {evidence}")),

@@ -365,6 +365,8 @@ fn quotas_are_found_before_and_when_they_are_full() {
     assert_eq!(full.verdict, CheckStatus::Fail);
     assert!(full.evidence.ends_with("events at /registry/events/ uses 100 of 100 objects"), "{}", full.evidence);
     assert_eq!(full.next.as_deref(), Some("forebay quota --endpoint 10.0.0.9:2379"));
+    let of_first_release = MetricsPage::parse("forebay_quota_used{quota=\"a\"} 4\nforebay_quota_hard{quota=\"a\"} 2\n");
+    assert_eq!(found_by_gateway("quotas", of_first_release).verdict, CheckStatus::Warn, "it may be in Shadow mode");
     let uncounted = found_by_gateway("quotas", MetricsPage::parse("forebay_quota_bytes_uncounted{quota=\"logs\"} 1\n"));
     assert_eq!(uncounted.verdict, CheckStatus::Warn);
     assert!(uncounted.evidence.contains("does not mirror the keys of logs"), "{}", uncounted.evidence);
