@@ -7,7 +7,7 @@ use std::{
     fs,
     os::unix::fs::PermissionsExt as _,
     path::Path,
-    sync::Arc,
+    sync::{Arc, mpsc},
     thread,
     time::{Duration, Instant, SystemTime, UNIX_EPOCH},
 };
@@ -123,7 +123,7 @@ pub async fn start_on(
     let (log, db, state, repairs, version_changed_at, has_v2_keys) = blocking(move || {
         let mut log = match log {
             Some(log) => log,
-            None => raft::OpenedLog::open(raft_config(&task_config, &task_memory), &dir, bootstrap.as_ref())?,
+            None => raft::OpenedLog::open(raft_config(&task_config, &task_memory), &dir, bootstrap.as_ref(), None)?,
         };
         let mut state = files::install_received(&task_config, &task_memory, &dir, &db, state, log.snapshot_index())?;
         if would_mix_clusters(&task_config, &state, &log)? {
@@ -355,12 +355,18 @@ fn open_files(config: &Config, memory: &MemoryLimit, disk: Arc<dyn Disk>) -> Res
     let options = db::Options { sync: !config.unsafe_no_fsync, disk, ..db::Options::default() };
     let has_log = dir.has_log().map_err(raft::RaftError::Wal)?;
     let (db, state, log) = thread::scope(|scope| {
+        let (send_applied, applied) = mpsc::channel();
+        // A log that this member has written stays below twice its share, unless its last snapshot was slow.
+        let limit = wal::DataLimit::new(2 * memory.share(16), history::is_needed, applied);
         let open_log = || {
             let plan = bootstrap::replan(config);
-            raft::OpenedLog::open(raft_config(config, memory), &dir, plan.as_ref().map(|plan| &plan.bootstrap))
+            let bootstrap = plan.as_ref().map(|plan| &plan.bootstrap);
+            raft::OpenedLog::open(raft_config(config, memory), &dir, bootstrap, Some(limit))
         };
         let log = has_log.then(|| scope.spawn(open_log));
         let (db, state) = files::open(config, memory, &dir, options)?;
+        // This fails if the log was opened without it.
+        let _ = send_applied.send(state.applied.index);
         let log = log.map(|log| log.join().expect("a log is opened without a panic")).transpose()?;
         Ok::<_, StartError>((db, state, log))
     })?;

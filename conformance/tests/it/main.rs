@@ -91,6 +91,7 @@ fn main() -> ExitCode {
         memory::bursts::TESTS,
         memory::damage::TESTS,
         memory::hostile::TESTS,
+        memory::long_log::TESTS,
         metrics::TESTS,
         mixed::TESTS,
         openapi::TESTS,

@@ -3,6 +3,7 @@
 pub(crate) mod bursts;
 pub(crate) mod damage;
 pub(crate) mod hostile;
+pub(crate) mod long_log;
 
 use std::time::{Duration, Instant};
 

@@ -37,6 +37,13 @@ use crate::{
 /// Longer entries are not decoded, because a member's published attributes are never that long.
 const ANNOUNCEMENT_BYTES_MAX: usize = 64 << 10;
 
+/// Returns true if a start reads this entry although it is applied: here, or in the search for keys of the v2 API.
+pub(crate) fn is_needed(entry: &Entry) -> bool {
+    entry.r#type() != EntryType::EntryNormal
+        || read_entry(entry.data.clone().unwrap_or_default())
+            .map_or(true, |request| request.cluster_member_attr_set.is_some() || request.cluster_version_set.is_some())
+}
+
 /// Returns the members after the entries up to `applied`. `base` is the snapshot with which the log begins, if there is
 /// one. `stored` are the members in the db file.
 pub(crate) fn members(

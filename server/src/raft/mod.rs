@@ -29,6 +29,7 @@ mod backlog;
 mod driver;
 mod group_commit;
 mod handle;
+mod inflight_bytes;
 mod log;
 mod logger;
 mod mailbox;
@@ -82,8 +83,8 @@ pub struct RaftConfig {
     /// `--snapshot-catchup-entries`: the number of entries kept in memory behind a snapshot. A follower that lags less
     /// does not need the whole db.
     pub snapshot_catchup_entries: u64,
-    /// The memory limit for these entries. It also applies to those since the last snapshot, and to those in messages
-    /// that wait for the raft thread.
+    /// The memory limit for these entries. It also applies to those since the last snapshot, to those in messages that
+    /// wait for the raft thread, and to those that a follower has not acknowledged.
     pub catchup_bytes_max: usize,
     /// The memory limit for kept entries while a follower receives a snapshot and the entries after it.
     pub transfer_bytes_max: usize,

@@ -20,6 +20,7 @@ use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
 
 use super::{
     Progress, RaftError,
+    inflight_bytes::{INFLIGHT_MESSAGES_MAX, InflightBytes},
     log::Log,
     logger::logger,
     translate::{
@@ -34,6 +35,8 @@ pub(super) struct NodeConfig {
     pub(super) id: u64,
     pub(super) election_ticks: usize,
     pub(super) pre_vote: bool,
+    /// See [`InflightBytes`].
+    pub(super) inflight_bytes_max: usize,
     /// Determines the random election timeouts. Each member needs a different seed.
     pub(super) seed: u64,
 }
@@ -91,6 +94,7 @@ pub(super) struct Node {
     forwarded_reads: u64,
     /// Those of them that came before this leader had committed an entry. The library would drop them.
     early_reads: Vec<Message>,
+    inflight: InflightBytes,
 }
 
 /// The most reads that wait for a new leader's first commit. Their members ask again for those that are dropped.
@@ -99,9 +103,8 @@ const EARLY_READS_MAX: usize = 1024;
 impl Node {
     /// Creates a node that continues `log`. Entries up to `applied` are not returned again.
     pub(super) fn new(config: NodeConfig, log: Log, applied: u64) -> Result<Self, RaftError> {
-        /// The limits of etcd: the size of one message, and the number of unacknowledged messages to one follower.
+        /// The size of one message, as in etcd.
         const MESSAGE_BYTES_MAX: u64 = 1 << 20;
-        const MESSAGES_INFLIGHT_MAX: usize = 512;
         /// Limits the work of applying entries before the driver reads its mailbox again.
         const APPLY_BYTES_MAX: u64 = 16 << 20;
         let library = Config {
@@ -110,7 +113,7 @@ impl Node {
             heartbeat_tick: 1,
             applied,
             max_size_per_msg: MESSAGE_BYTES_MAX,
-            max_inflight_msgs: MESSAGES_INFLIGHT_MAX,
+            max_inflight_msgs: INFLIGHT_MESSAGES_MAX,
             max_committed_size_per_ready: APPLY_BYTES_MAX,
             check_quorum: true,
             pre_vote: config.pre_vote,
@@ -125,6 +128,7 @@ impl Node {
             election_ticks: config.election_ticks,
             forwarded_reads: 0,
             early_reads: Vec::new(),
+            inflight: InflightBytes::new(config.inflight_bytes_max),
         };
         node.redraw_timeout();
         Ok(node)
@@ -133,6 +137,7 @@ impl Node {
     /// Advances time by one heartbeat interval.
     pub(super) fn tick(&mut self) {
         self.raw.tick();
+        self.inflight.probe_paused(&mut self.raw.raft);
         self.redraw_timeout();
     }
 
@@ -303,6 +308,7 @@ impl Node {
             // A leader accepts every read.
             self.early_reads.drain(..).for_each(|read| drop(self.raw.step(read)));
         }
+        self.inflight.update(&mut self.raw.raft);
         if !self.raw.has_ready() {
             return None;
         }
@@ -317,11 +323,11 @@ impl Node {
         })
     }
 
-    /// Converts the library's messages, and shortens appends that probe a follower's log.
+    /// Converts and counts the library's messages, and shortens appends that probe a follower's log.
     ///
     /// The library repeats such an append after each heartbeat until it is answered, which would fill a slow link with
     /// copies. One entry has to stay, because the probing ends only when the follower acknowledges something new.
-    fn outgoing(&self, mut messages: Vec<Message>) -> Vec<raftpb::Message> {
+    fn outgoing(&mut self, mut messages: Vec<Message>) -> Vec<raftpb::Message> {
         // A follower that has lost the end of its log needs more than one entry to acknowledge something new.
         let is_probe = |message: &Message| {
             let progress = self.raw.raft.prs().get(message.to);
@@ -335,6 +341,7 @@ impl Node {
                 let context = &mut message.entries[0].data;
                 context.truncate(context.len() - size_of_val(&self.forwarded_reads));
             }
+            self.inflight.record(message);
         }
         messages.iter().map(message_from_library).collect()
     }

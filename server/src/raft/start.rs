@@ -17,7 +17,7 @@ use forebay_proto::{
 use forebay_storage::{
     data_dir::LockedDataDir,
     snap::{MemberRecord, Membership, Snapshots, member_json},
-    wal::{self, RecoveredLog, Wal},
+    wal::{self, DataLimit, RecoveredLog, Wal},
 };
 use prost::Message as _;
 
@@ -83,13 +83,18 @@ impl OpenedLog {
     ///
     /// A member that has a log ignores `bootstrap`, with one exception: if it crashed before its first entries were
     /// written, they are written now.
-    pub fn open(config: RaftConfig, dir: &LockedDataDir, bootstrap: Option<&Bootstrap>) -> Result<Self, RaftError> {
+    pub fn open(
+        config: RaftConfig,
+        dir: &LockedDataDir,
+        bootstrap: Option<&Bootstrap>,
+        limit: Option<DataLimit>,
+    ) -> Result<Self, RaftError> {
         if !dir.has_log()? {
             let bootstrap = bootstrap.ok_or_else(|| RaftError::Invariant("a new log has a beginning".into()))?;
             let metadata = Metadata { node_id: Some(bootstrap.member_id), cluster_id: Some(bootstrap.cluster_id) };
             drop(Wal::create(dir, config.wal, metadata.encode_to_vec().into())?);
         }
-        let (wal, mut recovered) = Wal::open(dir, config.wal, None)?;
+        let (wal, mut recovered) = Wal::open_limited(dir, config.wal, None, limit)?;
         let snapshots = Snapshots::open(dir)?;
         let snapshot = &mut recovered.snapshot;
         if snapshot.index() > 0 && snapshot.conf_state.is_none() {
@@ -131,7 +136,8 @@ impl OpenedLog {
         self.recovered.snapshot.index()
     }
 
-    /// The entries of the log, and the snapshot before them. `None` if the file of that snapshot is missing.
+    /// The entries of the log, and the snapshot before them. `None` if the file of that snapshot is missing. Entries
+    /// may have lost their data to the [`DataLimit`].
     pub(crate) fn entries(&self) -> Result<Option<WrittenLog<'_>>, RaftError> {
         let index = self.snapshot_index();
         let base = match index {
@@ -323,9 +329,13 @@ impl OpenedLog {
         let snapshot = &self.recovered.snapshot;
         let snapshot_index = snapshot.index();
         let last = snapshot_index + self.recovered.entries.len() as u64;
-        if applied.index < snapshot_index || last < applied.index {
+        // Entries that may have lost their data must never be applied or sent to a follower.
+        let (stripped, whole) = self.recovered.split_stripped();
+        let base = stripped.last().map_or((snapshot_index, snapshot.term()), |entry| (entry.index(), entry.term()));
+        let (base_index, _) = base;
+        if applied.index < base_index || last < applied.index {
             return Err(RaftError::Invariant(format!(
-                "the db is at an index the WAL knows (db {}, WAL {snapshot_index} to {last})",
+                "the db is at an index the WAL knows (db {}, WAL {base_index} to {last})",
                 applied.index
             )));
         }
@@ -333,17 +343,22 @@ impl OpenedLog {
         // Applied entries are committed, even if the log did not record this before a crash.
         let mut hard_state = hard_state_to_library(&self.recovered.hard_state);
         hard_state.commit = hard_state.commit.max(applied.index);
-        let mut entries = Vec::with_capacity(self.recovered.entries.len());
-        for entry in self.recovered.entries {
+        let mut entries = Vec::with_capacity(whole.len());
+        for entry in whole {
             let of_known_kind = entry_to_library(entry.clone());
-            entries.push(of_known_kind.map_err(|unknown| RaftError::entry(&entry, &unknown))?);
+            entries.push(of_known_kind.map_err(|unknown| RaftError::entry(entry, &unknown))?);
         }
         let conf_state = conf_state_to_library(&conf_state)
             .map_err(|unknown| RaftError::Invariant(format!("the configuration is not {unknown}")))?;
-        let mut log = Log::new((snapshot_index, snapshot.term()), entries, hard_state, conf_state);
+        let mut log = Log::new(base, entries, hard_state, conf_state);
         log.set_applied(applied.index);
-        let node_config =
-            NodeConfig { id, election_ticks: self.config.election_ticks, pre_vote: self.config.pre_vote, seed };
+        let node_config = NodeConfig {
+            id,
+            election_ticks: self.config.election_ticks,
+            pre_vote: self.config.pre_vote,
+            inflight_bytes_max: self.config.catchup_bytes_max,
+            seed,
+        };
         let node = Node::new(node_config, log, applied.index)?;
         // etcd's request timeout.
         let waits_max = Duration::from_secs(5) + 2 * self.config.tick * self.config.election_ticks as u32;
@@ -442,6 +457,7 @@ mod tests {
                 change(4, ConfChangeType::ConfChangeAddNode, 2),
                 change(5, ConfChangeType::ConfChangeRemoveNode, 1),
             ],
+            stripped_to: 0,
             repair: None,
         };
         let at = |index| {

@@ -6,7 +6,7 @@ use std::{
     io::Read as _,
     ops::ControlFlow,
     path::Path,
-    sync::Arc,
+    sync::{Arc, mpsc},
     time::{Duration, Instant},
 };
 
@@ -27,6 +27,7 @@ use forebay_storage::{
     db,
     disk::{Disk, sim::SimDisk},
     snap::{MemberRecord, Membership},
+    wal::DataLimit,
 };
 use parking_lot::Mutex;
 use prometheus::Registry;
@@ -46,7 +47,7 @@ use crate::{
         compactor::{Compaction, Compactor},
         memory::MemoryLimit,
     },
-    membership::cluster::ClusterView,
+    membership::{cluster::ClusterView, history},
     metrics::Metrics,
     peer::{PreparedSnapshot, file_name},
     propose::waiters::{RequestIds, Waiters},
@@ -188,7 +189,10 @@ impl Machine {
         let (db, state) = files::open(&config, &memory, &dir, db_options(disk)).map_err(|error| text(&error))?;
         let mut raft_config = raft_config(&config, &memory);
         raft_config.wal.segment_bytes = plan.segment_bytes;
-        let log = OpenedLog::open(raft_config, &dir, Some(&self.bootstrap)).map_err(|error| text(&error))?;
+        let (send_applied, applied) = mpsc::channel();
+        send_applied.send(state.applied.index).expect("the receiver exists");
+        let limit = (seed + self.starts).is_multiple_of(3).then(|| DataLimit::new(256, history::is_needed, applied));
+        let log = OpenedLog::open(raft_config, &dir, Some(&self.bootstrap), limit).map_err(|error| text(&error))?;
         let state = files::install_received(&config, &memory, &dir, &db, state, log.snapshot_index());
         let state = state.map_err(|error| text(&error))?;
         let registry = Registry::new();

@@ -16,6 +16,7 @@
 //! for bytes that the kernel has dropped. So the log is poisoned: every later call fails. Only a new [`Wal::open`],
 //! which relies on checksums alone, can continue.
 
+mod data_limit;
 mod error;
 mod first_entries;
 mod open;
@@ -46,15 +47,16 @@ use forebay_proto::{
 use prost::Message as _;
 
 pub(crate) use self::segment::SegmentName;
+pub use self::{
+    data_limit::DataLimit,
+    error::WalError,
+    first_entries::first_entries,
+    recover::{RecoveredLog, Repair},
+};
 use self::{
     error::Context as _,
     record::{Encoder, RecordKind},
     segment_worker::{PreparedSegment, SegmentWorker},
-};
-pub use self::{
-    error::WalError,
-    first_entries::first_entries,
-    recover::{RecoveredLog, Repair},
 };
 use crate::{
     disk::{Disk, DiskFile},

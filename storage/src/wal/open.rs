@@ -11,7 +11,7 @@ use forebay_proto::{raftpb::HardState, walpb};
 use prost::Message as _;
 
 use super::{
-    Options, Segment, Wal,
+    DataLimit, Options, Segment, Wal,
     error::{Context as _, WalError},
     exists, lock,
     reader::{ReadStep, SegmentReader},
@@ -86,6 +86,16 @@ impl Wal {
         options: Options,
         start: Option<walpb::Snapshot>,
     ) -> Result<(Self, RecoveredLog), WalError> {
+        Self::open_limited(locked, options, start, None)
+    }
+
+    /// Like [`Wal::open`], but old entries lose their data while they are read.
+    pub fn open_limited(
+        locked: &LockedDataDir,
+        options: Options,
+        start: Option<walpb::Snapshot>,
+        limit: Option<DataLimit>,
+    ) -> Result<(Self, RecoveredLog), WalError> {
         let (disk, dir) = (locked.disk().clone(), locked.wal_dir());
         let names = segment::list(&*disk, dir)?;
         let mut retained = VecDeque::from(locked.take_segments()?);
@@ -107,7 +117,7 @@ impl Wal {
         tail.file.sync_data().context("sync", &path)?;
         tail.file.len().and_then(|len| tail.file.forget(len)).context("reread", &path)?;
 
-        let mut collector = RecordCollector::new(retained[0].name.index, start);
+        let mut collector = RecordCollector::new(retained[0].name.index, start, limit);
         let (mut crc, mut offset, mut is_torn) = (None, 0, false);
         for (position, segment) in retained.iter().enumerate() {
             let is_last = position + 1 == retained.len();

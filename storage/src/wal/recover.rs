@@ -7,7 +7,10 @@ use forebay_proto::{
 };
 use prost::Message;
 
-use super::record::{Record, RecordKind};
+use super::{
+    DataLimit,
+    record::{Record, RecordKind},
+};
 
 /// The state that a log contains.
 #[derive(Debug, Clone, PartialEq)]
@@ -20,8 +23,17 @@ pub struct RecoveredLog {
     pub snapshot: walpb::Snapshot,
     /// The entries after the snapshot, without a gap. Entries above `hard_state.commit` may still be replaced.
     pub entries: Vec<Entry>,
+    /// The entries up to this index may have lost their data to a [`DataLimit`].
+    pub stripped_to: u64,
     /// The torn record that was cut off, if there was one.
     pub repair: Option<Repair>,
+}
+
+impl RecoveredLog {
+    /// Returns the entries that may have lost their data, and those after them.
+    pub fn split_stripped(&self) -> (&[Entry], &[Entry]) {
+        self.entries.split_at(self.entries.partition_point(|entry| entry.index() <= self.stripped_to))
+    }
 }
 
 /// Describes a torn record that was cut off. A copy of the segment before the repair has the suffix `.broken`.
@@ -48,13 +60,14 @@ pub(super) struct RecordCollector {
     last_index: u64,
     /// The snapshot that the caller requested. Entries are kept from there on, even if there are later snapshots.
     wanted: Option<walpb::Snapshot>,
+    limit: Option<DataLimit>,
 }
 
 impl RecordCollector {
     /// Starts before a segment whose first entry may have the index `first_index`.
-    pub(super) fn new(first_index: u64, wanted: Option<walpb::Snapshot>) -> Self {
+    pub(super) fn new(first_index: u64, wanted: Option<walpb::Snapshot>, limit: Option<DataLimit>) -> Self {
         let base = wanted.as_ref().map_or(first_index.saturating_sub(1), walpb::Snapshot::index);
-        Self { base, wanted, ..Self::default() }
+        Self { base, wanted, limit, ..Self::default() }
     }
 
     /// The index of the last entry in the log, or of the last snapshot if that is higher.
@@ -113,6 +126,9 @@ impl RecordCollector {
             return Err((format!("a term from {} on", previous.term()), format!("term {}", entry.term())));
         }
         self.entries.push(entry);
+        if let Some(limit) = &mut self.limit {
+            limit.enforce(&mut self.entries);
+        }
         Ok(())
     }
 
@@ -173,6 +189,7 @@ impl RecordCollector {
             hard_state: self.hard_state,
             snapshot,
             entries: self.entries,
+            stripped_to: self.limit.as_ref().map_or(0, DataLimit::stripped_to),
             repair: None,
         })
     }

@@ -139,6 +139,44 @@ fn a_follower_that_is_slow_to_answer_a_probe_does_not_get_the_log_again_and_agai
     assert_eq!(values(&cluster, follower).len(), 50);
 }
 
+/// Commits 50 entries of ten bytes, while a follower gets heartbeats but no appends. Returns the cluster, the follower
+/// and those appends.
+fn delay_appends() -> (Cluster, u64, Vec<Message>) {
+    let mut cluster = Cluster::new(&[1, 2, 3], 7);
+    let leader = cluster.elect();
+    let (follower, mut delayed) = (leader % 3 + 1, Vec::new());
+    for _ in 0..50 {
+        cluster.member(leader).node.propose([Bytes::from_static(&[7; 10])]).unwrap();
+        cluster.member(leader).node.tick();
+        cluster.work(leader);
+        while !cluster.network.is_empty() {
+            match cluster.network.remove(0) {
+                append if append.r#type() == MessageType::MsgApp && append.to() == follower => delayed.push(append),
+                message => cluster.deliver(message),
+            }
+        }
+    }
+    assert_eq!(values(&cluster, leader).len(), 50);
+    (cluster, follower, delayed)
+}
+
+#[test]
+fn a_slow_follower_gets_only_so_many_bytes_until_it_acknowledges_them() {
+    let (mut cluster, follower, delayed) = delay_appends();
+    let sent = delayed.iter().flat_map(|append| &append.entries).map(|entry| entry.data().len());
+    assert_eq!(sent.sum::<usize>(), INFLIGHT_BYTES_MAX);
+    cluster.network = delayed;
+    cluster.settle();
+    assert_eq!(values(&cluster, follower).len(), 50);
+}
+
+#[test]
+fn a_follower_continues_if_all_unacknowledged_appends_are_lost() {
+    let (mut cluster, follower, _lost) = delay_appends();
+    cluster.tick_all();
+    assert_eq!(values(&cluster, follower).len(), 50);
+}
+
 #[test]
 fn a_follower_that_has_lost_acknowledged_entries_gets_them_again() {
     let mut cluster = Cluster::new(&[1, 2, 3], 7);

@@ -136,8 +136,17 @@ impl Member {
     }
 }
 
+/// Some dozen short entries.
+const INFLIGHT_BYTES_MAX: usize = 100;
+
 fn node_config(id: u64, seed: u64) -> NodeConfig {
-    NodeConfig { id, election_ticks: ELECTION_TICKS, pre_vote: true, seed: seed ^ id << 32 }
+    NodeConfig {
+        id,
+        election_ticks: ELECTION_TICKS,
+        pre_vote: true,
+        inflight_bytes_max: INFLIGHT_BYTES_MAX,
+        seed: seed ^ id << 32,
+    }
 }
 
 /// Encodes the applied entries as the data of a snapshot message. Only these tests do this.

@@ -212,7 +212,7 @@ fn try_start(
 ) -> Result<Fixture, RaftError> {
     let members = voters.iter().copied().map(member).collect();
     let bootstrap = Bootstrap { member_id: 7, cluster_id: 9, members };
-    let opened = OpenedLog::open(config.clone(), &locked(disk), Some(&bootstrap))?;
+    let opened = OpenedLog::open(config.clone(), &locked(disk), Some(&bootstrap), None)?;
     assert_eq!((opened.member_id(), opened.cluster_id()), (7, 9));
     let (seen, registry) = (Arc::new(SharedCalls::default()), Registry::new());
     let recorder = Recorder { seen: seen.clone(), start: applied };
@@ -414,7 +414,7 @@ fn a_nearly_full_disk_gets_a_snapshot_for_each_segment() {
     }
     let config = fixture.config.clone();
     fixture.stop();
-    assert!(OpenedLog::open(config, &locked(&disk), None).unwrap().snapshot_index() > 0);
+    assert!(OpenedLog::open(config, &locked(&disk), None, None).unwrap().snapshot_index() > 0);
 }
 
 #[test]
@@ -464,6 +464,7 @@ fn a_snapshot_waits_for_the_db_and_then_releases_the_log() {
         config.clone(),
         &locked(&disk),
         Some(&Bootstrap { member_id: 0, cluster_id: 0, members: vec![] }),
+        None,
     );
     let index = opened.unwrap().snapshot_index();
     assert!(index >= 100, "{index}");
