@@ -141,7 +141,11 @@ pub async fn start_on(
         let (base, entries) = log.entries().ok().flatten().unwrap_or_default();
         let has_v2_keys = state.is_before_3_6() && warn_of_v2_keys(base.as_ref(), entries);
         let has_other_version = history::has_other_version(base.as_ref(), entries, &state);
-        let version_changed_at = if has_other_version { state.applied.index } else { 0 };
+        // A snapshot deletes the v2 keys, so nothing that etcd has written may cause one.
+        if has_v2_keys {
+            log.postpone_snapshot(state.applied.index);
+        }
+        let version_changed_at = if has_other_version && !has_v2_keys { state.applied.index } else { 0 };
         Ok((log, db, state, repairs, version_changed_at, has_v2_keys))
     })
     .await?;
@@ -356,8 +360,8 @@ fn open_files(config: &Config, memory: &MemoryLimit, disk: Arc<dyn Disk>) -> Res
     let has_log = dir.has_log().map_err(raft::RaftError::Wal)?;
     let (db, state, log) = thread::scope(|scope| {
         let (send_applied, applied) = mpsc::channel();
-        // A log that this member has written stays below twice its share, unless its last snapshot was slow.
-        let limit = wal::DataLimit::new(2 * memory.share(16), history::is_needed, applied);
+        // This member makes a snapshot after half as many bytes, so its own log rarely reaches the limit.
+        let limit = wal::EntryDataLimit::new(2 * memory.share(16), history::is_read_at_start, applied);
         let open_log = || {
             let plan = bootstrap::replan(config);
             let bootstrap = plan.as_ref().map(|plan| &plan.bootstrap);
@@ -365,7 +369,7 @@ fn open_files(config: &Config, memory: &MemoryLimit, disk: Arc<dyn Disk>) -> Res
         };
         let log = has_log.then(|| scope.spawn(open_log));
         let (db, state) = files::open(config, memory, &dir, options)?;
-        // This fails if the log was opened without it.
+        // This fails if the log is already open or does not exist, which is fine.
         let _ = send_applied.send(state.applied.index);
         let log = log.map(|log| log.join().expect("a log is opened without a panic")).transpose()?;
         Ok::<_, StartError>((db, state, log))

@@ -32,6 +32,8 @@ tests! {
     Light etcd_3_7_and_the_server_take_turns = within(move_directory(Release::V3_7, true));
     Light the_server_goes_on_from_a_snapshot_of_etcd_3_4;
     Light the_server_warns_of_v2_keys_in_the_log_and_in_a_snapshot;
+    Light v2_keys_outlast_a_start_from_a_log_with_many_entries = within(start_with_v2_key(Release::V3_4, 100));
+    Light v2_keys_outlast_a_start_from_a_log_with_an_upgrade = within(start_with_v2_key(Release::V3_5_33, 0));
     Light a_directory_that_four_releases_wrote_and_one_downgraded_moves_here_and_back;
     Light etcd_3_6_goes_on_after_the_server_has_downgraded;
     Light a_member_that_etcd_3_4_refused_to_add_gets_no_vote;
@@ -148,6 +150,46 @@ async fn the_server_warns_of_v2_keys_in_the_log_and_in_a_snapshot() -> anyhow::R
         Ok(())
     })
     .await
+}
+
+/// Starts the server on a log that etcd 3.4 began, and in which `release` wrote a v2 key and this many other keys. The
+/// server would usually make a snapshot of it at once.
+async fn start_with_v2_key(release: Release, puts: usize) -> anyhow::Result<()> {
+    let (first, etcd) = (TargetKind::Etcd(Release::V3_4), TargetKind::Etcd(release));
+    require(&[first, etcd, TargetKind::Server])?;
+    let mut target = Target::start(first, &[]).await?;
+    wait_for_own_cluster_version(&target).await?;
+    target.restart_as(etcd, &["--enable-v2"]).await?;
+    wait_for_own_cluster_version(&target).await?;
+    Call::post("/v2/keys/network?value=1", "").method("PUT").send(target.member).await?;
+    let mut kv = KvClient::new(session::connect(&target).await?);
+    for _ in 0..puts {
+        kv.put(PutRequest { key: "key".into(), ..Default::default() }).await?;
+    }
+    drop(kv);
+    target.stop().await?;
+
+    target.restart_as(TargetKind::Server, &["--snapshot-count=50"]).await?;
+    // A snapshot that is due takes a moment.
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    target.stop().await?;
+    target.restart_as(etcd, &["--enable-v2"]).await?;
+    let found = Call::get("/v2/keys/network").send(target.member).await?.body_text();
+    assert!(found.contains(r#""value":"1""#), "{found}");
+    Ok(())
+}
+
+/// Waits until the cluster has the minor version of its only member.
+async fn wait_for_own_cluster_version(target: &Target) -> anyhow::Result<()> {
+    loop {
+        let page = Call::get("/version").send(target.member).await?.body_text();
+        let versions: serde_json::Value = serde_json::from_str(&page)?;
+        let minor = |field: &str| Some(versions[field].as_str()?.rsplit_once('.')?.0);
+        if minor("etcdcluster") == minor("etcdserver") {
+            return Ok(());
+        }
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
 }
 
 /// Waits until the db file has the format of a release from 3.6 on.

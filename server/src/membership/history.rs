@@ -38,7 +38,7 @@ use crate::{
 const ANNOUNCEMENT_BYTES_MAX: usize = 64 << 10;
 
 /// Returns true if a start reads this entry although it is applied: here, or in the search for keys of the v2 API.
-pub(crate) fn is_needed(entry: &Entry) -> bool {
+pub(crate) fn is_read_at_start(entry: &Entry) -> bool {
     entry.r#type() != EntryType::EntryNormal
         || read_entry(entry.data.clone().unwrap_or_default())
             .map_or(true, |request| request.cluster_member_attr_set.is_some() || request.cluster_version_set.is_some())

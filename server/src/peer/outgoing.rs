@@ -21,7 +21,7 @@ use super::{
     link::Link,
 };
 
-/// The maximum number of messages waiting for one stream. Raft limits the bytes of their entries.
+/// The maximum number of messages waiting for one stream. Raft limits the bytes of the appends among them.
 const WAITING_MAX: usize = 4096;
 /// The number of bytes to encode before they are passed to the connection.
 const FRAME_BYTES: usize = 256 << 10;

@@ -2,8 +2,8 @@
 //! raft.
 //!
 //! The raft library counts only messages. Those for a slow follower wait in the queue of its stream, where they keep
-//! their entries in memory after the log has dropped them. The appends of one step are all sent, so the limit can be
-//! exceeded by what the log holds at that moment.
+//! their entries in memory after the log has dropped them. The limit is not exact: the appends of one step are all sent,
+//! up to what the log holds, and counting begins anew when a follower is probed or gets a snapshot.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -78,7 +78,7 @@ impl InflightBytes {
 
     /// Sends an empty append to each paused follower. It acknowledges that, or rejects it if an earlier one was lost.
     /// Without this, a lost message would pause the follower for ever.
-    pub(super) fn probe_paused(&mut self, raft: &mut Raft<Log>) {
+    pub(super) fn send_empty_appends(&mut self, raft: &mut Raft<Log>) {
         self.update(raft);
         for (&to, follower) in self.followers.iter().filter(|(_, follower)| follower.is_paused) {
             let Some(last) = follower.appends.back() else { continue };

@@ -137,7 +137,7 @@ impl Node {
     /// Advances time by one heartbeat interval.
     pub(super) fn tick(&mut self) {
         self.raw.tick();
-        self.inflight.probe_paused(&mut self.raw.raft);
+        self.inflight.send_empty_appends(&mut self.raw.raft);
         self.redraw_timeout();
     }
 

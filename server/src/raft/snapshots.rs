@@ -25,7 +25,7 @@ impl<S: StateMachine, T: Transport> Driver<S, T> {
         match std::mem::replace(&mut self.snapshot, SnapshotWork::None) {
             SnapshotWork::None => {
                 let (index, _) = self.node.applied_mark();
-                // A member that starts has all entries since the last snapshot in memory.
+                // A member that starts reads all entries since the last snapshot.
                 let is_large = self.bytes_since_snapshot >= self.config.catchup_bytes_max;
                 let is_needed = self.snapshot_index < self.state_machine.snapshot_needed_at();
                 let frees_space_at = self.wal.snapshot_needed_at();

@@ -17,7 +17,7 @@ use forebay_proto::{
 use forebay_storage::{
     data_dir::LockedDataDir,
     snap::{MemberRecord, Membership, Snapshots, member_json},
-    wal::{self, DataLimit, RecoveredLog, Wal},
+    wal::{self, EntryDataLimit, RecoveredLog, Wal},
 };
 use prost::Message as _;
 
@@ -87,7 +87,7 @@ impl OpenedLog {
         config: RaftConfig,
         dir: &LockedDataDir,
         bootstrap: Option<&Bootstrap>,
-        limit: Option<DataLimit>,
+        limit: Option<EntryDataLimit>,
     ) -> Result<Self, RaftError> {
         if !dir.has_log()? {
             let bootstrap = bootstrap.ok_or_else(|| RaftError::Invariant("a new log has a beginning".into()))?;
@@ -137,7 +137,7 @@ impl OpenedLog {
     }
 
     /// The entries of the log, and the snapshot before them. `None` if the file of that snapshot is missing. Entries
-    /// may have lost their data to the [`DataLimit`].
+    /// may have lost their data to the [`EntryDataLimit`].
     pub(crate) fn entries(&self) -> Result<Option<WrittenLog<'_>>, RaftError> {
         let index = self.snapshot_index();
         let base = match index {
@@ -202,6 +202,12 @@ impl OpenedLog {
     /// Returns the conf state after the log's changes up to an index, including changes that were refused.
     pub(crate) fn conf_state_at(&self, index: u64) -> Result<ConfState, RaftError> {
         configuration(&AppliedPosition { index, conf_state: None }, &self.recovered)
+    }
+
+    /// Lengthens the interval between snapshots by the entries up to `applied`, so that these cause no snapshot.
+    pub(crate) fn postpone_snapshot(&mut self, applied: u64) {
+        let inherited = applied.saturating_sub(self.snapshot_index());
+        self.config.snapshot_count = self.config.snapshot_count.saturating_add(inherited);
     }
 
     /// Continues a log that ends before the position of the db file. An etcd before 3.5.5 may apply an entry before it

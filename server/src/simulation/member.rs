@@ -27,7 +27,7 @@ use forebay_storage::{
     db,
     disk::{Disk, sim::SimDisk},
     snap::{MemberRecord, Membership},
-    wal::DataLimit,
+    wal::EntryDataLimit,
 };
 use parking_lot::Mutex;
 use prometheus::Registry;
@@ -191,7 +191,9 @@ impl Machine {
         raft_config.wal.segment_bytes = plan.segment_bytes;
         let (send_applied, applied) = mpsc::channel();
         send_applied.send(state.applied.index).expect("the receiver exists");
-        let limit = (seed + self.starts).is_multiple_of(3).then(|| DataLimit::new(256, history::is_needed, applied));
+        let limit = (seed + self.starts)
+            .is_multiple_of(3)
+            .then(|| EntryDataLimit::new(256, history::is_read_at_start, applied));
         let log = OpenedLog::open(raft_config, &dir, Some(&self.bootstrap), limit).map_err(|error| text(&error))?;
         let state = files::install_received(&config, &memory, &dir, &db, state, log.snapshot_index());
         let state = state.map_err(|error| text(&error))?;

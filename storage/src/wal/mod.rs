@@ -16,7 +16,7 @@
 //! for bytes that the kernel has dropped. So the log is poisoned: every later call fails. Only a new [`Wal::open`],
 //! which relies on checksums alone, can continue.
 
-mod data_limit;
+mod entry_data_limit;
 mod error;
 mod first_entries;
 mod open;
@@ -48,7 +48,7 @@ use prost::Message as _;
 
 pub(crate) use self::segment::SegmentName;
 pub use self::{
-    data_limit::DataLimit,
+    entry_data_limit::EntryDataLimit,
     error::WalError,
     first_entries::first_entries,
     recover::{RecoveredLog, Repair},

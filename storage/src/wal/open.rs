@@ -11,7 +11,7 @@ use forebay_proto::{raftpb::HardState, walpb};
 use prost::Message as _;
 
 use super::{
-    DataLimit, Options, Segment, Wal,
+    EntryDataLimit, Options, Segment, Wal,
     error::{Context as _, WalError},
     exists, lock,
     reader::{ReadStep, SegmentReader},
@@ -94,7 +94,7 @@ impl Wal {
         locked: &LockedDataDir,
         options: Options,
         start: Option<walpb::Snapshot>,
-        limit: Option<DataLimit>,
+        limit: Option<EntryDataLimit>,
     ) -> Result<(Self, RecoveredLog), WalError> {
         let (disk, dir) = (locked.disk().clone(), locked.wal_dir());
         let names = segment::list(&*disk, dir)?;

@@ -8,7 +8,7 @@ use forebay_proto::{
 use prost::Message;
 
 use super::{
-    DataLimit,
+    EntryDataLimit,
     record::{Record, RecordKind},
 };
 
@@ -23,7 +23,7 @@ pub struct RecoveredLog {
     pub snapshot: walpb::Snapshot,
     /// The entries after the snapshot, without a gap. Entries above `hard_state.commit` may still be replaced.
     pub entries: Vec<Entry>,
-    /// The entries up to this index may have lost their data to a [`DataLimit`].
+    /// The entries up to this index may have lost their data to a [`EntryDataLimit`].
     pub stripped_to: u64,
     /// The torn record that was cut off, if there was one.
     pub repair: Option<Repair>,
@@ -60,12 +60,12 @@ pub(super) struct RecordCollector {
     last_index: u64,
     /// The snapshot that the caller requested. Entries are kept from there on, even if there are later snapshots.
     wanted: Option<walpb::Snapshot>,
-    limit: Option<DataLimit>,
+    limit: Option<EntryDataLimit>,
 }
 
 impl RecordCollector {
     /// Starts before a segment whose first entry may have the index `first_index`.
-    pub(super) fn new(first_index: u64, wanted: Option<walpb::Snapshot>, limit: Option<DataLimit>) -> Self {
+    pub(super) fn new(first_index: u64, wanted: Option<walpb::Snapshot>, limit: Option<EntryDataLimit>) -> Self {
         let base = wanted.as_ref().map_or(first_index.saturating_sub(1), walpb::Snapshot::index);
         Self { base, wanted, limit, ..Self::default() }
     }
@@ -189,7 +189,7 @@ impl RecordCollector {
             hard_state: self.hard_state,
             snapshot,
             entries: self.entries,
-            stripped_to: self.limit.as_ref().map_or(0, DataLimit::stripped_to),
+            stripped_to: self.limit.as_ref().map_or(0, EntryDataLimit::stripped_to),
             repair: None,
         })
     }

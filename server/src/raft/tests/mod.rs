@@ -136,7 +136,7 @@ impl Member {
     }
 }
 
-/// Some dozen short entries.
+/// So low that ten short entries pause a follower.
 const INFLIGHT_BYTES_MAX: usize = 100;
 
 fn node_config(id: u64, seed: u64) -> NodeConfig {

@@ -79,10 +79,10 @@ fn only_old_entries_that_are_applied_and_not_needed_lose_their_data() {
     let (disk, dir) = simulated();
     let written: Vec<_> = (1..=20).map(|index| entry(index, 1, &[index as u8; 100])).collect();
     create(&disk, dir, SMALL).append(Some(&state(1, 20)), &written, true).unwrap();
-    let open = |bytes_max, applied: Option<u64>| {
+    let open = |bytes_max, applied: u64| {
         let (sender, receiver) = std::sync::mpsc::channel();
-        applied.inspect(|index| sender.send(*index).unwrap());
-        let limit = DataLimit::new(bytes_max, |entry| entry.index() == 3, receiver);
+        sender.send(applied).unwrap();
+        let limit = EntryDataLimit::new(bytes_max, |entry| entry.index() == 3, receiver);
         let (_, recovered) = Wal::open_limited(&locked(disk.clone(), dir).unwrap(), SMALL, None, Some(limit)).unwrap();
         assert_eq!(indexes(&recovered), (1..=20).collect::<Vec<_>>());
         let (stripped, whole) = recovered.split_stripped();
@@ -90,9 +90,9 @@ fn only_old_entries_that_are_applied_and_not_needed_lose_their_data() {
         let kept = stripped.iter().filter(|entry| entry.data.is_some());
         (stripped.len(), kept.map(Entry::index).collect::<Vec<_>>())
     };
-    assert_eq!(open(400, Some(20)), (16, vec![3]));
-    assert_eq!(open(400, Some(9)), (9, vec![3]));
-    assert_eq!(open(2000, None), (0, vec![]), "a log within the limit does not wait for the db file");
+    assert_eq!(open(400, 20), (16, vec![3]));
+    assert_eq!(open(400, 9), (9, vec![3]));
+    assert_eq!(open(2000, 20), (0, vec![]));
 }
 
 #[test]

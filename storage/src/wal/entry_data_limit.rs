@@ -9,7 +9,7 @@ use forebay_proto::raftpb::Entry;
 
 /// Decides which entries lose their data. They keep their index, term and type.
 #[derive(Debug)]
-pub struct DataLimit {
+pub struct EntryDataLimit {
     bytes_max: usize,
     is_needed: fn(&Entry) -> bool,
     applied: Receiver<u64>,
@@ -17,9 +17,10 @@ pub struct DataLimit {
     /// The bytes that were added since the entries were last checked.
     unchecked_bytes: usize,
     stripped_to: u64,
+    has_warned: bool,
 }
 
-impl DataLimit {
+impl EntryDataLimit {
     /// Keeps the data of the last `bytes_max` bytes of the log, of entries for which `is_needed` returns true, and of
     /// those that are not applied.
     ///
@@ -27,7 +28,15 @@ impl DataLimit {
     /// usually be read at the same time. If its sender is dropped, all entries count as applied, so the log must not be
     /// used then.
     pub fn new(bytes_max: usize, is_needed: fn(&Entry) -> bool, applied: Receiver<u64>) -> Self {
-        Self { bytes_max, is_needed, applied, received_applied: None, unchecked_bytes: 0, stripped_to: 0 }
+        Self {
+            bytes_max,
+            is_needed,
+            applied,
+            received_applied: None,
+            unchecked_bytes: 0,
+            stripped_to: 0,
+            has_warned: false,
+        }
     }
 
     /// The highest index whose entry may have lost its data.
@@ -52,6 +61,13 @@ impl DataLimit {
             return;
         };
         let applied = *self.received_applied.get_or_insert_with(|| self.applied.recv().unwrap_or(u64::MAX));
+        if entries[last_beyond].index() > applied && !std::mem::replace(&mut self.has_warned, true) {
+            tracing::warn!(
+                db_index = applied,
+                "the db file is far behind the log, whose later entries must all fit into memory; if this start runs \
+                 out of memory, give it more once"
+            );
+        }
         for entry in entries[..=last_beyond].iter_mut().take_while(|entry| entry.index() <= applied) {
             if !(self.is_needed)(entry) {
                 entry.data = None;
