@@ -151,8 +151,7 @@ async fn clear(channel: Channel, known: &SharedProgress) -> anyhow::Result<usize
     Ok(std::mem::take(&mut *known.acknowledged.lock().expect("no writer panics")).len())
 }
 
-/// Adds a deadline to a request. Without it, about one in nine thousand kills made the test hang, although the member
-/// and all its sockets were gone.
+/// Adds a deadline to a request, so that a lost response cannot make the test hang.
 fn bounded<T>(message: T) -> tonic::Request<T> {
     let mut request = tonic::Request::new(message);
     request.set_timeout(Duration::from_secs(30));
@@ -222,6 +221,10 @@ async fn compact(channel: Channel, known: Arc<SharedProgress>) -> anyhow::Result
     loop {
         let revision = known.revision.load(Ordering::SeqCst);
         if revision == known.compacted.load(Ordering::SeqCst) {
+            // No write follows the end, so no further request would notice it.
+            if known.ending.load(Ordering::SeqCst) {
+                return Ok(());
+            }
             tokio::time::sleep(Duration::from_millis(1)).await;
             continue;
         }
