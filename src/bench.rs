@@ -36,7 +36,7 @@ pub fn run(args: &[String]) -> Result<ExitCode, (u8, Vec<Problem>)> {
     if bench.share.is_none() {
         let problems: Vec<Problem> = bench.settings.report.iter().filter_map(|path| missing_directory(path)).collect();
         if !problems.is_empty() {
-            return Err((2, problems));
+            return Err((1, problems));
         }
         warn_about_idle_flags("bench", &bench.idle_flags);
         print_problems("bench", &bench.range_warnings());

@@ -227,7 +227,7 @@ async fn a_bad_report_path_does_not_lose_a_run() -> anyhow::Result<()> {
         let endpoint = format!("--endpoints={}", target.client);
         let run = |report| anyhow::Ok(bench(&["put", &endpoint, "--total=5", report])?.current_dir(&dir).output()?);
         let refused = run("--report=missing/report.html,report.json")?;
-        ensure!(refused.status.code() == Some(2) && refused.stdout.is_empty(), "{refused:?}");
+        ensure!(refused.status.code() == Some(1) && refused.stdout.is_empty(), "{refused:?}");
         let failed = run("--report=/dev/full,report.json")?;
         ensure!(failed.status.code() == Some(1) && dir.path().join("report.json").exists(), "{failed:?}");
         Ok(())
