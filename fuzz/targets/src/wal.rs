@@ -139,7 +139,7 @@ fn scan(disk: &SimDisk) -> Result<BTreeMap<u64, Entry>, WalError> {
 
 fn open(disk: &SimDisk) -> Result<(Wal, RecoveredLog), WalError> {
     let dir = LockedDataDir::lock(Arc::new(disk.clone()), Path::new("/db"), Path::new(DIR))?;
-    Wal::open(&dir, OPTIONS, None)
+    Wal::open(&dir, OPTIONS, None, None)
 }
 
 fn check(recovered: &RecoveredLog) {

@@ -94,7 +94,7 @@ impl OpenedLog {
             let metadata = Metadata { node_id: Some(bootstrap.member_id), cluster_id: Some(bootstrap.cluster_id) };
             drop(Wal::create(dir, config.wal, metadata.encode_to_vec().into())?);
         }
-        let (wal, mut recovered) = Wal::open_limited(dir, config.wal, None, limit)?;
+        let (wal, mut recovered) = Wal::open(dir, config.wal, None, limit)?;
         let snapshots = Snapshots::open(dir)?;
         let snapshot = &mut recovered.snapshot;
         if snapshot.index() > 0 && snapshot.conf_state.is_none() {

@@ -207,7 +207,7 @@ fn can_be_found(sound: &SimDisk, damaged: &SimDisk) -> bool {
     let log = |disk: &SimDisk| {
         let options = wal::Options { segment_bytes: 4 << 10, ..wal::Options::default() };
         let dir = LockedDataDir::lock(Arc::new(disk.killed()), DB.as_ref(), "/data/member/wal".as_ref()).ok()?;
-        let (_, recovered) = Wal::open(&dir, options, None).ok()?;
+        let (_, recovered) = Wal::open(&dir, options, None, None).ok()?;
         Some(recovered.entries.last().map(|entry| (entry.index(), entry.term())).zip(Some(recovered.hard_state)))
     };
     // Files that cannot be opened count as found.

@@ -130,7 +130,7 @@ fn a_directory_of_which_one_file_is_in_use_is_refused_and_left_as_it_is() {
 fn an_open_log_and_db_file_keep_etcd_and_bbolt_out() {
     let dir = stopped();
     let locked = lock_again(&dir);
-    let (db, (mut wal, _)) = (open_db(&locked), Wal::open(&locked, LOG, None).unwrap());
+    let (db, (mut wal, _)) = (open_db(&locked), Wal::open(&locked, LOG, None, None).unwrap());
     drop(locked);
     let before = segments(&dir).len();
     for index in 31..=60 {

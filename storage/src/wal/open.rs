@@ -80,17 +80,8 @@ impl Wal {
     /// Opens a log and reads it to its end. A torn record at the end is cut off; any other damage is an error.
     ///
     /// The returned entries begin after `start`, or after the newest committed snapshot if `start` is `None`. The log
-    /// must contain a record of the snapshot `start`.
+    /// must contain a record of the snapshot `start`. With a `limit`, old entries lose their data while they are read.
     pub fn open(
-        locked: &LockedDataDir,
-        options: Options,
-        start: Option<walpb::Snapshot>,
-    ) -> Result<(Self, RecoveredLog), WalError> {
-        Self::open_limited(locked, options, start, None)
-    }
-
-    /// Like [`Wal::open`], but old entries lose their data while they are read.
-    pub fn open_limited(
         locked: &LockedDataDir,
         options: Options,
         start: Option<walpb::Snapshot>,

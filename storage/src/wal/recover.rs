@@ -23,7 +23,7 @@ pub struct RecoveredLog {
     pub snapshot: walpb::Snapshot,
     /// The entries after the snapshot, without a gap. Entries above `hard_state.commit` may still be replaced.
     pub entries: Vec<Entry>,
-    /// The entries up to this index may have lost their data to a [`EntryDataLimit`].
+    /// The entries up to this index may have lost their data to an [`EntryDataLimit`].
     pub stripped_to: u64,
     /// The torn record that was cut off, if there was one.
     pub repair: Option<Repair>,

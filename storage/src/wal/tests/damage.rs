@@ -294,7 +294,7 @@ fn a_log_that_is_refused_is_left_as_it_was() {
     *bytes.last_mut().unwrap() = 1;
     assert!(bytes.len() > *ends.last().unwrap() + 8);
     disk.put(&path, bytes.clone());
-    let error = Wal::open(&locked(disk.clone(), dir).unwrap(), SMALL, Some(snapshot(5, 1))).unwrap_err();
+    let error = Wal::open(&locked(disk.clone(), dir).unwrap(), SMALL, Some(snapshot(5, 1)), None).unwrap_err();
     assert!(matches!(error, WalError::Snapshot { index: 5, .. }), "{error}");
     assert_eq!(disk.contents(&path).unwrap(), bytes);
 }

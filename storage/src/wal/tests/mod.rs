@@ -47,7 +47,7 @@ fn create(disk: &SimDisk, dir: &Path, options: Options) -> Wal {
 }
 
 fn open(disk: &SimDisk, dir: &Path, options: Options) -> Result<(Wal, RecoveredLog), WalError> {
-    Wal::open(&locked(disk.clone(), dir)?, options, None)
+    Wal::open(&locked(disk.clone(), dir)?, options, None, None)
 }
 
 fn indexes(recovered: &RecoveredLog) -> Vec<u64> {
@@ -83,7 +83,7 @@ fn only_old_entries_that_are_applied_and_not_needed_lose_their_data() {
         let (sender, receiver) = std::sync::mpsc::channel();
         sender.send(applied).unwrap();
         let limit = EntryDataLimit::new(bytes_max, |entry| entry.index() == 3, receiver);
-        let (_, recovered) = Wal::open_limited(&locked(disk.clone(), dir).unwrap(), SMALL, None, Some(limit)).unwrap();
+        let (_, recovered) = Wal::open(&locked(disk.clone(), dir).unwrap(), SMALL, None, Some(limit)).unwrap();
         assert_eq!(indexes(&recovered), (1..=20).collect::<Vec<_>>());
         let (stripped, whole) = recovered.split_stripped();
         assert_eq!(whole, &written[stripped.len()..]);
@@ -187,7 +187,7 @@ fn a_given_snapshot_must_be_in_the_log() {
     wal.save_snapshot(&snapshot(2, 1)).unwrap();
     wal.save_snapshot(&snapshot(3, 1)).unwrap();
     drop(wal);
-    let at = |snapshot| Wal::open(&locked(disk.clone(), dir)?, SMALL, Some(snapshot));
+    let at = |snapshot| Wal::open(&locked(disk.clone(), dir)?, SMALL, Some(snapshot), None);
     let (wal, recovered) = at(snapshot(2, 1)).unwrap();
     assert_eq!((recovered.snapshot.index(), indexes(&recovered)), (2, vec![3, 4]));
     drop(wal);
@@ -305,7 +305,7 @@ fn a_second_opener_is_refused() {
 fn reopen(dir: &Path, options: Options) -> (Wal, RecoveredLog) {
     let mut tries = 0..1000;
     loop {
-        match locked(OsDisk, dir).and_then(|dir| Wal::open(&dir, options, None)) {
+        match locked(OsDisk, dir).and_then(|dir| Wal::open(&dir, options, None, None)) {
             Err(WalError::Locked { .. }) if tries.next().is_some() => std::thread::sleep(Duration::from_millis(1)),
             opened => return opened.unwrap(),
         }

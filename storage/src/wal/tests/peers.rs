@@ -54,7 +54,7 @@ fn logs_of_real_members_are_read_and_continued() {
         let wal_dir = dir.path().join("member/wal");
         // Read from the beginning, as if there were no snapshot.
         let start = Some(walpb::Snapshot { index: Some(0), term: Some(0), conf_state: None });
-        let (wal, recovered) = Wal::open(&locked(OsDisk, &wal_dir).unwrap(), Options::default(), start).unwrap();
+        let (wal, recovered) = Wal::open(&locked(OsDisk, &wal_dir).unwrap(), Options::default(), start, None).unwrap();
         drop(wal);
         let metadata = etcdserverpb::Metadata::decode(recovered.metadata.clone()).unwrap();
         assert_ne!(metadata.node_id(), 0, "{release}");
@@ -79,7 +79,7 @@ fn logs_of_real_members_are_read_and_continued() {
         drop(wal);
         // The other way round: the etcd member accepts its log with our records.
         run_etcd(&etcd, &etcdctl, dir.path(), 3);
-        let (_wal, after) = Wal::open(&locked(OsDisk, &wal_dir).unwrap(), Options::default(), None).unwrap();
+        let (_wal, after) = Wal::open(&locked(OsDisk, &wal_dir).unwrap(), Options::default(), None, None).unwrap();
         assert!(after.hard_state.commit() > index + 1, "{release}");
     }
 }
