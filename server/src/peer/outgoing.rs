@@ -2,12 +2,15 @@
 
 use std::{
     pin::Pin,
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering},
+    },
     task::{Context, Poll, ready},
 };
 
 use bytes::{Bytes, BytesMut};
-use forebay_proto::raftpb::Message;
+use forebay_proto::raftpb::{Message, MessageType};
 use http_body::Frame;
 use parking_lot::Mutex;
 use tokio::{
@@ -21,14 +24,22 @@ use super::{
     link::Link,
 };
 
-/// The maximum number of messages waiting for one stream. Raft limits the bytes of the appends among them.
+/// The maximum number of messages waiting for one stream. Raft limits the bytes of the entries among them.
 const WAITING_MAX: usize = 4096;
 /// The number of bytes to encode before they are passed to the connection.
 const FRAME_BYTES: usize = 256 << 10;
 
 /// The queue of the current stream, if there is one.
 #[derive(Debug, Default)]
-pub(super) struct StreamSlot(Mutex<Option<(u64, mpsc::Sender<Message>)>>);
+pub(super) struct StreamSlot(Mutex<Option<StreamQueue>>);
+
+/// The sending side of one stream's queue.
+#[derive(Debug)]
+struct StreamQueue {
+    sender: mpsc::Sender<Message>,
+    /// The size of the forwarded proposals in the queue. Only the body of this stream shares the counter.
+    proposal_bytes: Arc<AtomicUsize>,
+}
 
 /// The reason why a message was not queued.
 pub(super) enum SendError {
@@ -41,16 +52,21 @@ pub(super) enum SendError {
 impl StreamSlot {
     /// Queues a message for the stream.
     pub(super) fn send(&self, message: Message) -> Result<(), SendError> {
-        let mut slot = self.0.lock();
-        let Some((_, sender)) = &*slot else { return Err(SendError::Detached(Box::new(message))) };
-        match sender.try_send(message) {
-            Ok(()) => Ok(()),
-            Err(mpsc::error::TrySendError::Full(_)) => Err(SendError::Full),
-            Err(mpsc::error::TrySendError::Closed(message)) => {
-                *slot = None;
-                Err(SendError::Detached(Box::new(message)))
+        let slot = self.0.lock();
+        match slot.as_ref().map(|queue| (queue.sender.try_reserve(), &queue.proposal_bytes)) {
+            Some((Ok(permit), queued)) => {
+                queued.fetch_add(proposal_bytes(&message), Ordering::Relaxed);
+                permit.send(message);
+                Ok(())
             }
+            Some((Err(mpsc::error::TrySendError::Full(())), _)) => Err(SendError::Full),
+            Some((Err(mpsc::error::TrySendError::Closed(())), _)) | None => Err(SendError::Detached(Box::new(message))),
         }
+    }
+
+    /// The size of the forwarded proposals that wait for the connection.
+    pub(super) fn proposal_bytes(&self) -> usize {
+        self.0.lock().as_ref().map_or(0, |queue| queue.proposal_bytes.load(Ordering::Relaxed))
     }
 
     /// Ends the current stream, if there is one.
@@ -59,13 +75,21 @@ impl StreamSlot {
     }
 }
 
+/// The size of the proposals that a message forwards.
+fn proposal_bytes(message: &Message) -> usize {
+    match message.r#type() {
+        MessageType::MsgProp => message.entries.iter().map(|entry| entry.data().len()).sum(),
+        _ => 0,
+    }
+}
+
 /// The body of a stream. It ends when the other member opens a new stream of the same kind.
 pub(super) struct StreamBody {
     link: Arc<Link>,
     kind: StreamKind,
-    /// Distinguishes this body from later ones of the same kind.
-    number: u64,
     receiver: mpsc::Receiver<Message>,
+    /// See [`StreamQueue::proposal_bytes`].
+    proposal_bytes: Arc<AtomicUsize>,
     encoder: Encoder,
     heartbeat: Interval,
     replaced: bool,
@@ -75,16 +99,12 @@ impl StreamBody {
     /// Creates a new stream, which replaces the current one.
     pub(super) fn attach(link: Arc<Link>, kind: StreamKind) -> StreamBody {
         let (sender, receiver) = mpsc::channel(WAITING_MAX);
-        let number = {
-            let mut slot = link.slot(kind).0.lock();
-            let number = slot.as_ref().map_or(0, |(number, _)| *number) + 1;
-            *slot = Some((number, sender));
-            number
-        };
+        let proposal_bytes = Arc::new(AtomicUsize::new(0));
+        *link.slot(kind).0.lock() = Some(StreamQueue { sender, proposal_bytes: proposal_bytes.clone() });
         link.activate();
         let mut heartbeat = interval(IO_TIMEOUT / 3);
         heartbeat.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        StreamBody { link, kind, number, receiver, encoder: Encoder::new(kind), heartbeat, replaced: false }
+        StreamBody { link, kind, receiver, proposal_bytes, encoder: Encoder::new(kind), heartbeat, replaced: false }
     }
 }
 
@@ -97,7 +117,10 @@ impl http_body::Body for StreamBody {
         let mut out = BytesMut::new();
         while out.len() < FRAME_BYTES {
             match this.receiver.poll_recv(cx) {
-                Poll::Ready(Some(message)) => this.encoder.encode(&message, &mut out),
+                Poll::Ready(Some(message)) => {
+                    this.proposal_bytes.fetch_sub(proposal_bytes(&message), Ordering::Relaxed);
+                    this.encoder.encode(&message, &mut out);
+                }
                 Poll::Ready(None) => {
                     this.replaced = true;
                     break;
@@ -124,7 +147,7 @@ impl Drop for StreamBody {
         }
         // The connection was closed.
         let mut slot = self.link.slot(self.kind).0.lock();
-        if slot.take_if(|(number, _)| *number == self.number).is_some() {
+        if slot.take_if(|queue| Arc::ptr_eq(&queue.proposal_bytes, &self.proposal_bytes)).is_some() {
             drop(slot);
             self.link.deactivate("its stream has ended");
             if !self.receiver.is_empty() {

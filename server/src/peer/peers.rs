@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use prost::Message as _;
 use tokio::runtime::Handle;
 
-use super::{client::PeerClient, id_text, identity::PeerIdentity, link::Link, metrics::PeerMetrics};
+use super::{client::PeerClient, codec::StreamKind, id_text, identity::PeerIdentity, link::Link, metrics::PeerMetrics};
 use crate::{
     maintenance::memory::MemoryLimit,
     membership::{
@@ -261,6 +261,10 @@ impl Transport for Peers {
                 link.send(message);
             }
         }
+    }
+
+    fn unsent_proposal_bytes(&self, to: u64) -> usize {
+        self.0.links.load().get(&to).map_or(0, |link| link.slot(StreamKind::Message).proposal_bytes())
     }
 
     fn send_snapshot(&mut self, message: Message, db: Box<dyn SnapshotData>) {

@@ -31,8 +31,13 @@ use super::{
     node::{Node, Ready, StepError},
     reads::ReadIndexRounds,
     transfers::SnapshotTransfers,
+    uncommitted::UncommittedProposals,
 };
 use crate::clock::Clock;
+
+/// A follower forwards no more proposals while this many bytes of them wait for the connection to its leader. Its
+/// heartbeat responses and reads wait behind them.
+const UNSENT_PROPOSAL_BYTES_MAX: usize = 1 << 20;
 
 /// The state of the raft thread.
 ///
@@ -51,6 +56,7 @@ pub(crate) struct Driver<S, T> {
     pub(super) shared: Arc<SharedRaftState>,
     pub(super) reads: ReadIndexRounds,
     pub(super) backlog: Backlog,
+    pub(super) uncommitted: UncommittedProposals,
     pub(super) group_commit: GroupCommit,
     /// While a batch is delayed: the number of proposals to wait for, and the time when the wait ends.
     pub(super) gathering: Option<(usize, Instant)>,
@@ -121,7 +127,7 @@ impl<S: StateMachine, T: Transport> Driver<S, T> {
 
     /// Returns the time until which the thread may sleep if there are no new requests, or `None` if there is work now.
     pub(crate) fn prepare_to_sleep(&mut self) -> Result<Option<Instant>, RaftError> {
-        let busy = (self.gathering.is_none() && !self.backlog.is_empty() && self.node.leader() != 0)
+        let busy = (self.gathering.is_none() && !self.backlog.is_empty() && self.can_propose())
             || (self.reads.wants_round() && self.can_start_read_round());
         if busy {
             return Ok(None);
@@ -249,9 +255,13 @@ impl<S: StateMachine, T: Transport> Driver<S, T> {
         for id in self.backlog.take_outdated(leader_term) {
             self.state_machine.dropped(id, DropReason::Refused);
         }
-        let len = if self.node.leader() != 0 { self.backlog.batch_len() } else { 0 };
+        let len = if !self.backlog.is_empty() && self.can_propose() { self.backlog.batch_len() } else { 0 };
         if len > 0 {
-            let refused = self.node.propose(self.backlog.data(len)).is_err();
+            let mut bytes = 0;
+            let refused = self.node.propose(self.backlog.data(len).inspect(|data| bytes += data.len())).is_err();
+            if leader_term.is_some() && !refused {
+                self.uncommitted.record(self.node.last_index(), bytes);
+            }
             for id in self.backlog.take(len) {
                 if refused {
                     self.state_machine.dropped(id, DropReason::Refused);
@@ -262,7 +272,19 @@ impl<S: StateMachine, T: Transport> Driver<S, T> {
         len
     }
 
-    /// Drops requests that have waited too long for a leader.
+    /// Returns false while proposals must stay in the backlog. When earlier ones make progress, the messages about them
+    /// wake this thread.
+    fn can_propose(&mut self) -> bool {
+        match self.node.leader() {
+            0 => false,
+            leader if leader == self.node.id() => {
+                self.uncommitted.update(self.node.term(), self.node.commit()) < self.config.catchup_bytes_max
+            }
+            leader => self.transport.unsent_proposal_bytes(leader) < UNSENT_PROPOSAL_BYTES_MAX,
+        }
+    }
+
+    /// Drops requests that have waited too long.
     fn drop_expired(&mut self, now: Instant) {
         self.reads.remove_cancelled();
         for id in self.backlog.take(self.backlog.overdue(now)).collect::<Vec<_>>() {

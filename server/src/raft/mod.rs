@@ -43,6 +43,7 @@ mod tests;
 mod thread;
 mod transfers;
 mod translate;
+mod uncommitted;
 
 use std::{io, time::Duration};
 
@@ -84,7 +85,8 @@ pub struct RaftConfig {
     /// does not need the whole db.
     pub snapshot_catchup_entries: u64,
     /// The memory limit for these entries. It also applies to those since the last snapshot, to those in messages that
-    /// wait for the raft thread, and to those that a follower has not acknowledged.
+    /// wait for the raft thread, to those that a follower has not acknowledged, and to a leader's own proposals
+    /// that are not committed.
     pub catchup_bytes_max: usize,
     /// The memory limit for kept entries while a follower receives a snapshot and the entries after it.
     pub transfer_bytes_max: usize,
@@ -208,6 +210,11 @@ pub trait Transport: Send + 'static {
     /// Sends each message to the member in its `to` field.
     fn send(&mut self, messages: Vec<Message>);
 
+    /// The size of the proposals that wait for the connection to a member.
+    fn unsent_proposal_bytes(&self, _to: u64) -> usize {
+        0
+    }
+
     /// Sends a MsgSnap message and its db.
     fn send_snapshot(&mut self, message: Message, db: Box<dyn SnapshotData>);
 
@@ -232,7 +239,7 @@ pub enum DropReason {
     /// The leader is transferring its leadership, or is no longer a member.
     #[error("raft proposal dropped")]
     Refused,
-    /// There was no leader for as long as a request may wait.
+    /// There was no leader that could take it, for as long as a request may wait.
     #[error("etcdserver: request timed out")]
     TimedOut,
     /// The member is stopping.

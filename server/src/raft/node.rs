@@ -450,6 +450,10 @@ impl Node {
         self.raw.raft.raft_log.committed
     }
 
+    pub(super) fn last_index(&self) -> u64 {
+        self.raw.raft.raft_log.last_index()
+    }
+
     pub(super) fn hard_state(&self) -> raftpb::HardState {
         hard_state_from_library(&self.raw.raft.hard_state())
     }

@@ -35,6 +35,7 @@ use super::{
     thread::spawn,
     transfers::SnapshotTransfers,
     translate::{conf_change_entry, conf_state_to_library, entry_to_library, hard_state_to_library},
+    uncommitted::UncommittedProposals,
 };
 
 /// The initial state of a member that has no log.
@@ -381,6 +382,7 @@ impl OpenedLog {
             shared: self.shared,
             reads: ReadIndexRounds::new(first_context(id, since_1970)),
             backlog: Backlog::new(waits_max),
+            uncommitted: UncommittedProposals::default(),
             group_commit: GroupCommit::default(),
             gathering: None,
             commit_unwritten: false,

@@ -5,7 +5,7 @@ use std::{
     path::Path,
     sync::{
         Arc, Condvar, Mutex,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicU64, AtomicUsize, Ordering},
     },
     time::Duration,
 };
@@ -20,8 +20,9 @@ use prometheus::Registry;
 
 use super::*;
 use crate::raft::{
-    AppliedPosition, Bootstrap, BoxError, DropReason, Leadership, OpenedLog, PendingSnapshotData, Proposal, QueueError,
-    RaftConfig, RaftError, RaftHandle, RaftMetrics, RaftThread, Role, SnapshotData, StateMachine, Transport,
+    AppliedPosition, Bootstrap, BoxError, DropReason, Leadership, OpenedLog, PendingSnapshotData, Progress, Proposal,
+    QueueError, RaftConfig, RaftError, RaftHandle, RaftMetrics, RaftThread, Role, SnapshotData, StateMachine,
+    Transport,
 };
 
 /// The calls that the state machine received. The test can read them while the thread runs.
@@ -257,6 +258,14 @@ impl Fixture {
         self.seen.change(|state| state.held = false);
     }
 
+    /// Waits until the thread has processed all earlier requests, which it does by the end of a turn. Returns the
+    /// progress of the members after that.
+    fn settle(&self) -> Option<Progress> {
+        let progress = || self.handle().progress().unwrap().blocking_recv().unwrap();
+        progress();
+        progress()
+    }
+
     fn stop(self) -> Arc<SharedCalls> {
         self.handle().stop();
         self.thread.join().unwrap().seen
@@ -317,11 +326,7 @@ fn a_member_whose_ticks_are_advanced_waits_less_for_a_leader() {
     let handle = fixture.handle();
     let role_after = |ticks| {
         handle.advance_ticks(ticks).unwrap();
-        // Requests are processed by the end of a turn. So after the second response, all earlier requests are done and
-        // the status is updated.
-        for _ in 0..2 {
-            assert!(handle.progress().unwrap().blocking_recv().unwrap().is_none());
-        }
+        assert!(fixture.settle().is_none());
         handle.status().role
     };
     assert_eq!(role_after(8), Role::Follower, "less than the shortest timeout");
@@ -528,13 +533,17 @@ impl Transport for NoPeers {
     fn set_members(&mut self, _membership: &Membership) {}
 }
 
-/// Keeps the messages that would be sent.
+/// Keeps the messages that would be sent. The number is its answer to [`Transport::unsent_proposal_bytes`].
 #[derive(Clone, Default)]
-struct Outbox(Arc<Mutex<Vec<Message>>>);
+struct Outbox(Arc<Mutex<Vec<Message>>>, Arc<AtomicUsize>);
 
 impl Transport for Outbox {
     fn send(&mut self, messages: Vec<Message>) {
         self.0.lock().unwrap().extend(messages);
+    }
+
+    fn unsent_proposal_bytes(&self, _to: u64) -> usize {
+        self.1.load(Ordering::Relaxed)
     }
 
     fn send_snapshot(&mut self, message: Message, mut db: Box<dyn SnapshotData>) {
@@ -564,6 +573,51 @@ fn without_a_leader_proposals_wait_and_are_dropped_when_the_member_stops() {
     let seen = fixture.stop();
     let state = seen.state.lock().unwrap();
     assert_eq!(state.dropped, (0..5).map(|id| (id, DropReason::Stopped)).collect::<Vec<_>>());
+}
+
+/// A message of member 8 in term 2.
+fn from_8(kind: MessageType) -> Message {
+    Message { r#type: Some(kind as i32), from: Some(8), to: Some(7), term: Some(2), ..Message::default() }
+}
+
+#[test]
+fn a_follower_keeps_proposals_while_earlier_ones_wait_for_the_connection() {
+    let outbox = Outbox::default();
+    let no_ticks = RaftConfig { tick: Duration::from_secs(3600), ..config() };
+    let fixture = try_start(&disk(), no_ticks, &[7, 8], AppliedPosition::default(), outbox.clone()).unwrap();
+    let forwarded_with = |unsent_bytes: usize, id: u64| {
+        outbox.1.store(unsent_bytes, Ordering::Relaxed);
+        assert!(fixture.handle().step(from_8(MessageType::MsgHeartbeat)));
+        fixture.propose(id..id + 1);
+        fixture.settle();
+        let sent = std::mem::take(&mut *outbox.0.lock().unwrap());
+        sent.into_iter().flat_map(|message| message.entries).filter_map(|entry| entry.data).collect::<Vec<_>>()
+    };
+    assert_eq!(forwarded_with((1 << 20) - 1, 0), ["p0"]);
+    assert!(forwarded_with(1 << 20, 1).is_empty());
+    assert_eq!(forwarded_with(0, 2), ["p1", "p2"]);
+    fixture.stop();
+}
+
+#[test]
+fn a_leader_keeps_proposals_while_too_many_of_its_own_are_uncommitted() {
+    // Two proposals reach the limit.
+    let config = RaftConfig { tick: Duration::from_secs(3600), pre_vote: false, catchup_bytes_max: 4, ..config() };
+    let fixture = try_start(&disk(), config, &[7, 8], AppliedPosition::default(), NoPeers).unwrap();
+    let last_index = || fixture.settle().unwrap().into_iter().find(|(id, _)| *id == 7).unwrap().1;
+    fixture.handle().campaign().unwrap();
+    fixture.settle();
+    assert!(fixture.handle().step(from_8(MessageType::MsgVoteResp)));
+    let entries = vec![Entry { data: Some("forwarded".into()), ..Entry::default() }];
+    assert!(fixture.handle().step(Message { term: None, entries, ..from_8(MessageType::MsgProp) }));
+    assert_eq!(last_index(), 4, "two members, the entry of the new term, and the forwarded one");
+    for (id, expected) in [(0, 5), (1, 6), (2, 6), (3, 6)] {
+        fixture.propose(id..id + 1);
+        assert_eq!(last_index(), expected, "after p{id}");
+    }
+    assert!(fixture.handle().step(Message { index: Some(5), ..from_8(MessageType::MsgAppResp) }));
+    assert_eq!(last_index(), 8, "p0 is committed");
+    fixture.stop();
 }
 
 #[test]
