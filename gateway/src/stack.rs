@@ -74,7 +74,7 @@ pub(crate) fn build(
         // Notes the revision of each forwarded response, so that no client sees an older state than before.
         .layer(layer_fn(|inner| only_if(may_be_stale, MonotonicReadLayer::new(inner, tracker.clone()))))
         // Reads large lists in pages, and shares one response between equal lists.
-        .layer(layer_fn(|inner| only_if(may_be_paged, PagedListLayer::new(inner, admission))))
+        .layer(layer_fn(|inner| only_if(may_be_paged, PagedListLayer::new(inner, admission, upstream.clone()))))
         // Gives requests that keep the upstream busy a seat, in fair order.
         .layer(layer_fn(|inner| SeatLayer::new(inner, admission.clone(), upstream.clone())))
         // Chooses an endpoint, and forwards bytes in both directions. Retries only if that cannot repeat a write.

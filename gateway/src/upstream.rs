@@ -43,6 +43,10 @@ pub(crate) use self::{
 };
 use crate::request::call::{Call, CallFailure, Handler};
 
+/// See [`Upstream::distance_factor`].
+const DISTANCE_STEP: Duration = Duration::from_millis(25);
+const DISTANCE_FACTOR_MAX: u32 = 8;
+
 /// The upstream to which calls are forwarded.
 #[derive(Clone)]
 pub enum Upstream {
@@ -67,6 +71,16 @@ impl Upstream {
             Upstream::Remote(Pool(pool)) => pool.endpoints.load().iter().any(|endpoint| endpoint.is_connected()),
             Upstream::Local(_) => true,
         }
+    }
+
+    /// Returns by which factor limits on the data under way must grow, because most of that data is in the network.
+    /// The nearest member counts, so that one busy member does not pass for a distant one.
+    pub(crate) fn distance_factor(&self) -> u32 {
+        let Upstream::Remote(Pool(pool)) = self else { return 1 };
+        let endpoints = pool.endpoints.load();
+        let connected = endpoints.iter().filter(|endpoint| endpoint.is_connected());
+        let round_trip = connected.map(|endpoint| endpoint.round_trip.get()).min().unwrap_or_default();
+        (1 + round_trip.div_duration_f32(DISTANCE_STEP) as u32).min(DISTANCE_FACTOR_MAX)
     }
 
     /// Returns a receiver that changes with each new connection, which may lead to another server than the last one.

@@ -13,7 +13,7 @@ use super::{flowcontrol::seats::Seats, identity::IdentityRules, metrics::Admissi
 const READS: u32 = 200;
 const WRITES: u32 = 500;
 /// Seats for long writes, which take them in addition to normal seats. Together they allow about one MiB under way: the
-/// upstream writes and syncs a long write as a whole, and every write behind it waits.
+/// upstream writes and syncs a long write as a whole, and every write behind it waits. Distant members get more.
 pub(crate) const LONG_WRITES: u32 = 10;
 /// Seats for long scans, which take them in addition to normal seats. Together they allow about 64 MiB under way: etcd
 /// holds all objects of a scan in memory, several times.

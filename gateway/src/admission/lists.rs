@@ -49,11 +49,14 @@ use super::{
     metrics::AdmissionMetrics,
     refusal::{Refusal, RefusalKind},
 };
-use crate::own_calls::caller::{HAS_NAMESPACES, MIRROR};
-use crate::request::{
-    admitted::AdmittedRequest,
-    call::{Call, CallFailure, Handler, SkippableLayer},
-    summary::RangeSummary,
+use crate::{
+    own_calls::caller::{HAS_NAMESPACES, MIRROR},
+    request::{
+        admitted::AdmittedRequest,
+        call::{Call, CallFailure, Handler, OwnPage, SkippableLayer},
+        summary::RangeSummary,
+    },
+    upstream::Upstream,
 };
 
 /// A list that is smaller than this is not read in pages.
@@ -62,7 +65,7 @@ const LARGE_BYTES: u64 = 1 << 20;
 /// sooner.
 const PAGE_BYTES: u64 = 1 << 20;
 /// For each page, etcd visits all later keys of the range to count them. So in a large range, a page has at least one
-/// in this many of them, and may be as large as `PAGE_BYTES_MAX`.
+/// in this many of them, and may be as large as `PAGE_BYTES_MAX`. So may a page of a distant member.
 const KEYS_PER_OBJECT: u64 = 32;
 const PAGE_BYTES_MAX: u64 = 4 << 20;
 /// Objects in the first page if the size of the objects is unknown.
@@ -86,16 +89,17 @@ pub(crate) struct PagedListLayer<S> {
     memory: MemoryLimiter,
     claims: MemoryClaims,
     metrics: AdmissionMetrics,
+    upstream: Upstream,
 }
 
 /// The result of a list, for all calls that joined it.
 type SharedList = Result<Arc<AssembledList>, Arc<CallFailure>>;
 
 impl<S: Handler> PagedListLayer<S> {
-    pub(crate) fn new(inner: S, admission: &Admission) -> PagedListLayer<S> {
+    pub(crate) fn new(inner: S, admission: &Admission, upstream: Upstream) -> PagedListLayer<S> {
         let (memory, metrics) = (admission.0.memory.clone(), admission.0.metrics.clone());
         let claims = MemoryClaims::new(memory.total());
-        PagedListLayer { inner: Arc::new(inner), list_queue: Arc::default(), memory, claims, metrics }
+        PagedListLayer { inner: Arc::new(inner), list_queue: Arc::default(), memory, claims, metrics, upstream }
     }
 
     /// The number of objects in the first page; `None` if the call is not to be read in pages.
@@ -162,6 +166,7 @@ impl<S: Handler> PagedListLayer<S> {
             admitted: Arc::clone(&admitted),
             range: summary.range.expect("a list is a range"),
             page,
+            page_bytes: (PAGE_BYTES * u64::from(self.upstream.distance_factor())).min(PAGE_BYTES_MAX),
             memory: self.memory.clone(),
             claim: self.claims.empty_claim(admitted.class.level),
             claim_wait_max: wait_max.max(MEMORY_WAIT_MAX),
@@ -193,6 +198,7 @@ impl<S: Handler> PagedListLayer<S> {
 fn page_head(mut head: request::Parts) -> request::Parts {
     head.headers.remove(forebay_edge::grpc::TIMEOUT);
     head.headers.insert(MIRROR, HeaderValue::from_static("true"));
+    head.extensions.insert(OwnPage);
     head
 }
 
@@ -207,6 +213,8 @@ struct PagedRead<S> {
     range: RangeSummary,
     /// Objects in the first page.
     page: u64,
+    /// The intended size of the later pages.
+    page_bytes: u64,
     memory: MemoryLimiter,
     claim: MemoryClaim,
     claim_wait_max: Duration,
@@ -248,7 +256,7 @@ impl<S: Handler> PagedRead<S> {
             };
             let page = page::split(&message)
                 .ok_or_else(|| CallFailure::Broken("the upstream sent an invalid Range response".into()))?;
-            objects = next_page_objects(&page);
+            objects = next_page_objects(&page, self.page_bytes);
             assembly.add(page);
             if !assembly.has_more() || assembly.objects() >= limit {
                 return Ok(Some(assembly.finish()));
@@ -277,9 +285,9 @@ impl<S: Handler> PagedRead<S> {
 }
 
 /// The number of objects in the page after this one.
-fn next_page_objects(page: &page::Page) -> u64 {
+fn next_page_objects(page: &page::Page, page_bytes: u64) -> u64 {
     let fitting = |bytes: u64| bytes * page.objects / page.bytes().max(1);
-    (page.count / KEYS_PER_OBJECT).clamp(fitting(PAGE_BYTES), fitting(PAGE_BYTES_MAX)).clamp(1, PAGE_OBJECTS_MAX)
+    (page.count / KEYS_PER_OBJECT).clamp(fitting(page_bytes), fitting(PAGE_BYTES_MAX)).clamp(1, PAGE_OBJECTS_MAX)
 }
 
 /// The most objects that the client wants.
@@ -294,14 +302,12 @@ mod tests {
     #[test]
     fn pages_grow_with_the_keys_that_etcd_must_count() {
         let next = |count, object_bytes| {
-            next_page_objects(&page::Page {
-                objects: 1,
-                count,
-                records: vec![0; object_bytes].into(),
-                ..Default::default()
-            })
+            let page = page::Page { objects: 1, count, records: vec![0; object_bytes].into(), ..Default::default() };
+            next_page_objects(&page, PAGE_BYTES)
         };
         assert_eq!([2_000, 96_000, 1_000_000].map(|count| next(count, 1 << 10)), [1_024, 3_000, 4_096]);
         assert_eq!([next(1_000_000, 10), next(1_000_000, 9 << 20)], [PAGE_OBJECTS_MAX, 1]);
+        let few_keys = page::Page { objects: 1, count: 2_000, records: vec![0; 1 << 10].into(), ..Default::default() };
+        assert_eq!(next_page_objects(&few_keys, 3 * PAGE_BYTES), 3_072, "a distant member");
     }
 }

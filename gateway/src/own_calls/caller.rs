@@ -18,7 +18,7 @@ use tonic::{Code, Status};
 use super::identity::CallerIdentity;
 use crate::{
     clock::upstream_timeout,
-    request::call::{Call, CallFailure, Handler, OwnStream},
+    request::call::{Call, CallFailure, Handler, OwnPage, OwnStream},
     response::{self, ResponseReader},
     upstream::{Upstream, UpstreamMember},
 };
@@ -142,6 +142,8 @@ impl UpstreamCaller {
         // Only these streams need the mark. All others end by themselves.
         if method.effect == Effect::Stream {
             request.extensions_mut().insert(OwnStream(Scope::Cluster));
+        } else if matches!(method.rpc, Rpc::Range | Rpc::RangeStream) {
+            request.extensions_mut().insert(OwnPage);
         }
         self.send(method, request, None).await.map_err(unavailable)
     }

@@ -76,6 +76,11 @@ pub struct OwnCall;
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct OwnStream(pub(crate) Scope);
 
+/// Marks the request for a part of a list that the gateway itself reads, however slow its clients are. The response
+/// needs no small receive window at first.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct OwnPage;
+
 /// One layer of the stack, with everything below it.
 ///
 /// The stack is composed with tower's `ServiceBuilder`, which accepts any types. A layer is not a `tower::Service`,

@@ -7,8 +7,13 @@ use forebay_gateway::{
     Config,
     upstream::{Address, Connector, OpenedStream},
 };
-use forebay_proto::methods::RANGE;
+use forebay_proto::{
+    etcdserverpb::{PutRequest, RangeRequest, RangeResponse},
+    methods::RANGE,
+    mvccpb::KeyValue,
+};
 use futures::future::{BoxFuture, join_all};
+use prost::Message as _;
 use tokio::{
     io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _},
     sync::mpsc,
@@ -122,4 +127,29 @@ async fn a_long_response_of_a_distant_member_takes_few_round_trips() {
     let took = time_of(&setup, "/etcdserverpb.Maintenance/Snapshot").await;
     // With a fixed window, it takes 80.
     assert!(took < 12 * ROUND_TRIP, "{took:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_page_of_a_distant_member_takes_two_round_trips() {
+    let setup = distant(vec![FakeMember::new(1)]).await;
+    time_of(&setup, RANGE).await;
+    // The records are so short that their encoding is ASCII.
+    let record = KeyValue { key: "k".into(), value: vec![b'v'; 100].into(), ..Default::default() };
+    let page = RangeResponse { kvs: vec![record; 30_000], ..Default::default() }.encode_to_vec();
+    setup.fakes[0].then(FakeAction::Answer(String::from_utf8(page).unwrap().leak()));
+    let list = RangeRequest { key: "a".into(), range_end: "z".into(), ..Default::default() };
+    let began = Instant::now();
+    assert_eq!(call(&setup.gateway.api(), request(RANGE, list.encode_to_vec())).await.status().0, 0);
+    assert!(began.elapsed() < ROUND_TRIP * 5 / 2, "{:?}", began.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn more_long_writes_are_under_way_to_a_distant_member() {
+    let setup = distant(vec![FakeMember::new(1)]).await;
+    time_of(&setup, PUT).await;
+    let put = PutRequest { key: "k".into(), value: vec![0; 1 << 20].into(), ..Default::default() }.encode_to_vec();
+    let api = setup.gateway.api();
+    // One after the other, most of them would wait for too long.
+    let results = join_all((0..8).map(|_| call(&api, request(PUT, put.clone())))).await;
+    assert_eq!(results.iter().map(|result| result.status().0).collect::<Vec<_>>(), [0; 8]);
 }

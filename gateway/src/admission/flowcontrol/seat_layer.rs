@@ -75,6 +75,7 @@ struct SeatedRequest {
 pub(crate) struct SeatLayer<S> {
     inner: S,
     admission: Admission,
+    upstream: Upstream,
     outages: OutageDetector,
     /// True if the last read of one key that took a seat was answered in its first poll.
     responds_immediately: AtomicBool,
@@ -82,8 +83,8 @@ pub(crate) struct SeatLayer<S> {
 
 impl<S> SeatLayer<S> {
     pub(crate) fn new(inner: S, admission: Admission, upstream: Upstream) -> SeatLayer<S> {
-        let outages = OutageDetector::new(&admission, upstream);
-        SeatLayer { inner, admission, outages, responds_immediately: AtomicBool::new(false) }
+        let outages = OutageDetector::new(&admission, upstream.clone());
+        SeatLayer { inner, admission, upstream, outages, responds_immediately: AtomicBool::new(false) }
     }
 
     /// Returns true if memory is reserved for the response before the request is sent. A member in this process makes
@@ -122,6 +123,9 @@ impl<S> SeatLayer<S> {
         let wait_max = crate::admission::wait_limit(arrived_at, deadline);
         let arrived_at = arrived_at.into_std();
         let written = if kind == Work::Write { admitted.bytes() } else { 0 };
+        if written >= LONG_WRITE {
+            admitted.policy.long_writes.set_limit(LONG_WRITES * self.upstream.distance_factor());
+        }
         let long_work = [
             (&admitted.policy.long_scans, (scanned / LONG_SCAN).min(LONG_SCANS.into()) as u32),
             (&admitted.policy.long_writes, (written / LONG_WRITE).min(LONG_WRITES as usize) as u32),
@@ -134,16 +138,23 @@ impl<S> SeatLayer<S> {
             bytes: admitted.bytes(),
             wait_max: wait_max.saturating_sub(waited),
         };
+        let refused = |rejected, waited_before| {
+            admitted.waits.seat(match rejected {
+                RejectReason::QueueFull => waited_before,
+                RejectReason::TimedOut | RejectReason::Overloaded => now().saturating_duration_since(arrived_at),
+            });
+            self.refused(admitted, rejected)
+        };
         for (pool, seats) in long_work.into_iter().filter(|(_, seats)| *seats > 0) {
             let taken = pool.take(arrived_at + waited, entry(seats, waited)).boxed().await;
-            let seat = taken.map_err(|rejected| self.refused(admitted, rejected))?;
+            let seat = taken.map_err(|rejected| refused(rejected, waited))?;
             waited += seat.waited;
             additional_seats.push(seat);
         }
         let span = trace::part(WAIT_SPAN);
         let taken = seats.take(arrived_at + waited, entry(admitted.cost.seats, waited)).await;
         drop(span);
-        let seat = taken.map_err(|rejected| self.refused(admitted, rejected))?;
+        let seat = taken.map_err(|rejected| refused(rejected, waited))?;
         waited += seat.waited;
         let mut began = arrived_at + waited;
         admitted.waits.seat(waited);

@@ -119,6 +119,15 @@ impl Seats {
         seat.wait(now, wait_max, verdict).boxed().await
     }
 
+    /// Changes the limit of seats that get no [`SeatFeedback`].
+    pub(crate) fn set_limit(&self, limit: u32) {
+        let mut state = self.state.lock();
+        if state.scheduler.seats().0 != limit {
+            state.scheduler.set_limit(limit);
+            self.poll(&mut state, now());
+        }
+    }
+
     /// The limit of seats, and how many are taken.
     pub(crate) fn seats(&self) -> (u32, u32) {
         self.synced_scheduler(&mut self.state.lock()).seats()

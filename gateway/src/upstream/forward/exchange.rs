@@ -23,7 +23,7 @@ use tonic::{Code, Status};
 
 use super::{receive_window::ReceiveWindow, request_head::outbound, unread_responses::UnreadResponse, upload::Upload};
 use crate::{
-    request::call::{CallFailure, OwnStream},
+    request::call::{CallFailure, OwnPage, OwnStream},
     response,
     upstream::connections::connection::{Connection, StreamPermit},
 };
@@ -146,9 +146,12 @@ pub(crate) async fn exchange(
     let body = match download.into_short() {
         Ok((data, trailers)) => Body::with_trailers(data, trailers),
         Err(download) => {
-            let response = connection.endpoint.unread.add(method.rpc, extensions, download);
             let endpoint = &connection.endpoint;
-            let window = ReceiveWindow::new(endpoint.round_trip.get(), &endpoint.widened, is_client_stream);
+            let mut window = ReceiveWindow::new(endpoint.round_trip.get(), &endpoint.widened, is_client_stream);
+            if let Some(by) = extensions.get().and_then(|OwnPage| window.open_for_page()) {
+                download.widen_window(by);
+            }
+            let response = endpoint.unread.add(method.rpc, extensions, download);
             Body::new(UpstreamResponseBody { upload, pump, response, window, move_signal, _permit: permit })
         }
     };

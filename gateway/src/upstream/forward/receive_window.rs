@@ -14,6 +14,8 @@ use crate::upstream::config::STREAM_WINDOW;
 /// The speed that a window should allow.
 const BYTES_PER_SECOND: f64 = 100e6;
 const WINDOW_MAX: usize = 8 << 20;
+/// The window that a page of a list needs at most.
+const PAGE_WINDOW: usize = 4 << 20;
 /// The most that the windows at one endpoint may grow together. A window cannot shrink, and a client may become slow.
 const WIDENED_MAX: usize = 32 << 20;
 
@@ -46,7 +48,17 @@ impl ReceiveWindow {
 
     /// Records that the reader waits for the member. Returns by how much the window must grow.
     pub(super) fn record_wait(&mut self) -> Option<usize> {
-        let by = Some(self.size.min(self.size_max - self.size)).filter(|by| *by > 0 && self.read >= self.size)?;
+        if self.read >= self.size { self.grow_to(2 * self.size) } else { None }
+    }
+
+    /// Makes room for a whole page of a list, because each doubling would take a round trip. Returns by how much the
+    /// window must grow.
+    pub(super) fn open_for_page(&mut self) -> Option<usize> {
+        self.grow_to(PAGE_WINDOW)
+    }
+
+    fn grow_to(&mut self, size: usize) -> Option<usize> {
+        let by = size.min(self.size_max).checked_sub(self.size).filter(|by| *by > 0)?;
         let add = |widened: usize| Some(widened + by).filter(|widened| *widened <= self.widened_max);
         self.widened.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).ok()?;
         (self.size, self.read) = (self.size + by, 0);
