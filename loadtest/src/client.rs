@@ -5,10 +5,11 @@ use std::{
     net::{Ipv4Addr, SocketAddr},
     path::Path,
     sync::Arc,
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use anyhow::{Context as _, bail, ensure};
+use forebay_proto::etcdserverpb::{StatusRequest, maintenance_client::MaintenanceClient};
 use futures::future::BoxFuture;
 use hyper_util::rt::TokioIo;
 use rustls::{
@@ -30,6 +31,9 @@ use crate::login::{Login, Token};
 
 /// The largest accepted response in bytes. Like etcd's client, this is practically no limit.
 pub const MAX_ANSWER: usize = i32::MAX as usize;
+
+/// See [`Target::while_responsive`].
+const RESPONSIVENESS_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// A connection that reconnects after an error. Clones share it.
 pub type Connection = InterceptedService<Channel, Token>;
@@ -112,6 +116,39 @@ impl Target {
             }
         };
         let _ = tokio::time::timeout(self.dial_timeout, listening).await;
+    }
+
+    /// Runs `work`. Fails if meanwhile an endpoint leaves a small request unanswered for `limit`.
+    pub(crate) async fn while_responsive<T>(
+        &self,
+        limit: Duration,
+        work: impl Future<Output = anyhow::Result<T>>,
+    ) -> anyhow::Result<T> {
+        let watchdog = async {
+            for endpoint in self.endpoints.iter().cycle() {
+                tokio::time::sleep(RESPONSIVENESS_CHECK_INTERVAL).await;
+                if tokio::time::timeout(limit, self.wait_for_reaction(endpoint)).await.is_err() {
+                    bail!("{endpoint} has not responded for {limit:?}");
+                }
+            }
+            bail!("a target has an endpoint")
+        };
+        tokio::select! {
+            result = work => result,
+            result = watchdog => result,
+        }
+    }
+
+    /// Waits until an endpoint responds to a small request, or refuses it or its connection.
+    async fn wait_for_reaction(&self, endpoint: &str) {
+        loop {
+            let began = Instant::now();
+            match self.open(endpoint).await {
+                Ok(channel) => return drop(MaintenanceClient::new(channel).status(StatusRequest {}).await),
+                Err(_) if began.elapsed() < self.dial_timeout => return,
+                Err(_) => {}
+            }
+        }
     }
 
     /// Opens a TCP connection without sending anything.

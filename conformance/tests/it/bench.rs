@@ -14,16 +14,18 @@ use forebay_conformance::{
     peers::{self, Release},
     target::{Target, TargetKind, require},
 };
+use forebay_loadtest::process::KillOnDrop;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
-use crate::{harness::tests, within};
+use crate::{exit_within, harness::tests, within};
 
 tests! {
     OwnCore the_report_matches_the_servers_metrics;
     OwnCore every_workload_runs_on_etcd_and_on_forebay;
     Light exit_statuses_and_reports_follow_the_flags;
     Light a_run_that_ends_early_reports_what_it_measured;
+    Light a_frozen_target_does_not_hang_a_run = within(check_frozen_target());
     Light a_bad_report_path_does_not_lose_a_run;
     Light a_run_outlasts_its_token;
 }
@@ -218,6 +220,27 @@ async fn a_run_that_ends_early_reports_what_it_measured() -> anyhow::Result<()> 
         Ok(())
     })
     .await
+}
+
+async fn check_frozen_target() -> anyhow::Result<()> {
+    require(&[TargetKind::Server])?;
+    let target = Target::start(TargetKind::Server, &[]).await?;
+    let endpoint = format!("--endpoints={}", target.client);
+    let start = |args: &[&str]| anyhow::Ok(KillOnDrop(bench(args)?.args([&endpoint, "--timeout=1s"]).spawn()?));
+    // If each overdue request waited for its timeout, this run would take more than a minute.
+    let running = start(&["put", "--clients=2", "--rate=50/s", "--duration=8s", "--assert=errors<1%"])?;
+    while metric(&target, PUTS).await? < 10 {
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+    target.signal(Signal::STOP)?;
+    let silent = "has not responded for 10s";
+    let preparing = [start(&["range"])?, start(&["put", "--check"])?, start(&["put", "--user=a:b"])?];
+    for (mut run, message) in preparing.map(|run| (run, silent)).into_iter().chain([(running, "errors")]) {
+        let status = exit_within(&mut run, Duration::from_secs(40)).await?.context("the run hangs")?;
+        let stderr = std::io::read_to_string(run.stderr.take().context("it is piped")?)?;
+        ensure!(status.code() == Some(1) && stderr.contains(message), "{status}: {stderr}");
+    }
+    Ok(())
 }
 
 async fn a_bad_report_path_does_not_lose_a_run() -> anyhow::Result<()> {

@@ -77,13 +77,19 @@ impl<'a> Comparison<'a> {
         for target in targets {
             view.say(&format!("preparing {}", target.name()));
             target.wait_until_listening().await;
-            plan.prepare(target).await.with_context(|| format!("preparing {}", target.name()))?;
+            target
+                .while_responsive(plan.setup_timeout(), plan.prepare(target))
+                .await
+                .with_context(|| format!("preparing {}", target.name()))?;
         }
         for round in 0..rounds {
             for (place, (target, report)) in targets.iter().zip(&mut *reports).enumerate() {
                 view.begin(&target.name(), round, rounds, plan.duration);
                 let recording = match checked {
-                    Some(setup) => Some(Recording::begin(setup.clone(), &target.connect(4).await?).await?),
+                    Some(setup) => {
+                        let beginning = async { Recording::begin(setup.clone(), &target.connect(4).await?).await };
+                        Some(target.while_responsive(plan.setup_timeout(), beginning).await?)
+                    }
                     None => None,
                 };
                 report.rounds.push(Measurements::default());

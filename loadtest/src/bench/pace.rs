@@ -83,6 +83,11 @@ impl Pacer {
         due.add_permits(clients);
     }
 
+    /// Returns true if this is an open loop whose last request is due.
+    pub(super) fn is_schedule_over(&self) -> bool {
+        matches!(self, Pacer::Open { schedule, begin, .. } if schedule.due(begin.elapsed()) >= schedule.total())
+    }
+
     /// Waits until the next request is due. Returns `None` after the last one.
     pub async fn next(&self) -> Option<Slot> {
         match self {

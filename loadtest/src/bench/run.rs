@@ -37,6 +37,9 @@ const EVENTS_FOLLOW: Duration = Duration::from_millis(500);
 /// The interval at which missing events are counted.
 const EVENTS_LOOK: Duration = Duration::from_millis(20);
 
+/// See [`Plan::setup_timeout`].
+const SETUP_TIMEOUT_MIN: Duration = Duration::from_secs(10);
+
 /// The settings of a run.
 #[derive(Clone, Debug)]
 pub struct Plan {
@@ -153,6 +156,11 @@ impl Plan {
         matches!(self.scenario, Scenario::Watch | Scenario::WatchLatency) && self.shape.value_size >= size_of::<u64>()
     }
 
+    /// How long a target may be silent before the load begins.
+    pub(super) fn setup_timeout(&self) -> Duration {
+        self.timeout.max(SETUP_TIMEOUT_MIN)
+    }
+
     /// Writes the keys that the load needs.
     pub async fn prepare(&self, target: &Target) -> anyhow::Result<()> {
         if self.scenario == Scenario::Abuse {
@@ -198,18 +206,22 @@ impl Plan {
         let elsewhere = (self.scenario == Scenario::Storm).then(SeparateRuntime::new).transpose()?;
         let here = Handle::current();
         let runtime = elsewhere.as_ref().map_or(&here, SeparateRuntime::handle);
-        let connections: Arc<[Connection]> = {
-            let (target, count) = (target.clone(), self.connections);
-            runtime.spawn(async move { target.connect(count).await }).await??.into()
+        let setup = async {
+            let connections: Arc<[Connection]> = {
+                let (target, count) = (target.clone(), self.connections);
+                runtime.spawn(async move { target.connect(count).await }).await??.into()
+            };
+            let bystanders: Arc<[Connection]> =
+                if elsewhere.is_some() { target.connect(1).await?.into() } else { Arc::clone(&connections) };
+            // Watchers are created before the load begins, so the time for that is not measured.
+            let mut watchers = None;
+            if self.scenario.watches() {
+                watchers = Some(Watchers::create(self.scenario, &self.shape, &connections).await?);
+            }
+            Ok((connections, bystanders, watchers))
         };
-        let bystanders: Arc<[Connection]> =
-            if elsewhere.is_some() { target.connect(1).await?.into() } else { Arc::clone(&connections) };
+        let (connections, bystanders, mut watchers) = target.while_responsive(self.setup_timeout(), setup).await?;
         let (meter, clock) = (Arc::new(Meter::default()), Clock::new());
-        // Watchers are created before the load begins, so the time for that is not measured.
-        let mut watchers = None;
-        if self.scenario.watches() {
-            watchers = Some(Watchers::create(self.scenario, &self.shape, &connections).await?);
-        }
         let wait = self.begin.and_then(|begin| begin.duration_since(SystemTime::now()).ok()).unwrap_or_default();
         tokio::time::sleep(wait).await;
         let begin = Instant::now();
@@ -252,6 +264,7 @@ impl Plan {
                 let expected = counts_events.then(|| Arc::clone(&expected));
                 let target = Arc::clone(&shared_target);
                 let task = async move {
+                    let mut has_timed_out = false;
                     while let (free_since, Some(slot)) = (Instant::now(), pacer.next().await) {
                         let is_late = slot.intended.elapsed() > LATE;
                         let since_epoch = clock.since_epoch(slot.intended);
@@ -259,11 +272,19 @@ impl Plan {
                         if let Some(expected) = expected {
                             expected.sent(since_epoch);
                         }
-                        let outcome = timeout(limit, worker.act_as_user(&target, flow.action, slot, since_epoch)).await;
+                        // A frozen target would make the run wait for each overdue request in turn.
+                        let is_hopeless = has_timed_out && pacer.is_schedule_over() && slot.intended.elapsed() > limit;
+                        let outcome = match is_hopeless {
+                            true => None,
+                            false => {
+                                timeout(limit, worker.act_as_user(&target, flow.action, slot, since_epoch)).await.ok()
+                            }
+                        };
+                        has_timed_out = outcome.is_none();
                         if slot.intended < measured_from {
                             continue;
                         }
-                        if let (Some(expected), Ok(Ok(_))) = (expected, &outcome) {
+                        if let (Some(expected), Some(Ok(_))) = (expected, &outcome) {
                             expected.answered(since_epoch, worker.heard_by);
                         }
                         if is_late {
@@ -272,14 +293,14 @@ impl Plan {
                         let beside = abuses
                             .as_ref()
                             .and_then(|(abuses, run)| abuses.series_at(slot.intended - measured_from, *run))
-                            .filter(|_| !matches!(outcome, Ok(Err(_))));
+                            .filter(|_| !matches!(outcome, Some(Err(_))));
                         if let Some(series) = beside {
                             meter.record(own, series, slot.intended.elapsed());
                         }
                         match outcome {
-                            Ok(Ok(other)) => meter.record(own, other.unwrap_or(flow.series), slot.intended.elapsed()),
-                            Ok(Err(status)) => meter.fail(own, Failure::from(&status)),
-                            Err(_) => {
+                            Some(Ok(other)) => meter.record(own, other.unwrap_or(flow.series), slot.intended.elapsed()),
+                            Some(Err(status)) => meter.fail(own, Failure::from(&status)),
+                            None => {
                                 let text = format!("no answer within {limit:?}");
                                 let failure = Failure { code: "(none)".to_owned(), text };
                                 meter.give_up(own, flow.series, slot.intended.elapsed(), failure);
