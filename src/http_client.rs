@@ -25,9 +25,10 @@ pub(crate) async fn send(connection: Box<dyn Io>, request: Request) -> anyhow::R
         Some(true) => {
             anyhow!("it speaks only HTTP/2, as some load balancers do; use the address of a member or gateway")
         }
-        None if error.is_incomplete_message() => {
-            anyhow!("the response is empty, as from a port that requires TLS or HTTP/2, or has no room for connections")
-        }
+        None if error.is_incomplete_message() || error.is_canceled() => anyhow!(
+            "the response is empty, as from a port that requires TLS or HTTP/2, a server without room for \
+             connections, or a load balancer without a backend"
+        ),
         _ if error.is_parse() || error.is_incomplete_message() => anyhow!("the response is not HTTP"),
         _ => error.into(),
     })

@@ -2,6 +2,8 @@
 
 use std::{
     ffi::OsStr,
+    io::{BufRead as _, BufReader, Write as _},
+    net::TcpListener,
     os::unix::{ffi::OsStrExt as _, process::CommandExt as _},
     process::{Command, Output},
 };
@@ -162,7 +164,7 @@ fn our_own_roles_print_errors_as_plain_text() {
 
 #[test]
 fn a_streamed_get_ends_at_its_timeout() {
-    let silent = std::net::TcpListener::bind("127.0.0.1:0").expect("a free port");
+    let silent = TcpListener::bind("127.0.0.1:0").expect("a free port");
     let endpoints = format!("--endpoints={}", silent.local_addr().expect("an address"));
     let get = [env!("CARGO_BIN_EXE_forebay"), "ctl", &endpoints, "--command-timeout=100ms", "get", "--stream", "key"];
     let ran = Command::new("timeout").arg("60").args(get).env_clear().output().expect("the binary runs");
@@ -233,6 +235,20 @@ fn every_command_refuses_an_unknown_flag_with_the_same_status() {
 }
 
 #[test]
+fn a_response_that_is_cut_short_is_an_error() {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let endpoint = format!("--endpoint={}", listener.local_addr().unwrap());
+    std::thread::spawn(move || {
+        let (mut connection, _) = listener.accept().unwrap();
+        BufReader::new(&connection).lines().find(|line| line.as_ref().unwrap().is_empty());
+        connection.write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 100\r\n\r\n{").unwrap();
+    });
+    let ran = run(&["top", "-o", "json", &endpoint]);
+    assert_eq!((ran.status, ran.stdout.as_str()), (Some(1), ""));
+    assert!(ran.stderr.contains("the response was cut short"), "{}", ran.stderr);
+}
+
+#[test]
 fn flags_that_several_commands_have_are_written_in_the_same_way() {
     for command in ["top", "quota", "tap", "doctor"] {
         for flag in ["--output", "-output", "-o", "-w", "--write-out"] {
@@ -274,7 +290,7 @@ fn a_signal_removes_the_temporary_copy_of_a_database() {
         ("--default-signal=HUP", &[Signal::HUP]),
         ("--ignore-signal=HUP", &[Signal::HUP, Signal::TERM]),
     ] {
-        let (dir, silent) = (tempfile::tempdir().unwrap(), std::net::TcpListener::bind("127.0.0.1:0").unwrap());
+        let (dir, silent) = (tempfile::tempdir().unwrap(), TcpListener::bind("127.0.0.1:0").unwrap());
         let flags =
             [format!("--endpoints={}", silent.local_addr().unwrap()), format!("--tmp-dir={}", dir.path().display())];
         let words = [option, env!("CARGO_BIN_EXE_forebay"), "utl", "space"];
@@ -305,7 +321,7 @@ fn a_command_that_is_stopped_as_a_containers_first_process_does_not_report_succe
     if first_process("true") != Some(0) {
         return eprintln!("skipped: this user cannot create namespaces");
     }
-    let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = silent.local_addr().unwrap();
     for command in ["utl space", "ctl get a --dial-timeout=1m --command-timeout=1m", "doctor --timeout=1m"] {
         let script = format!(r#"while kill 1; do sleep 0.2; done & exec "$F" {command} --endpoints={address}"#);

@@ -319,8 +319,12 @@ async fn api(target: &Target, user: &str, endpoint: &mut Endpoint, reads: usize)
         let read = target.post("/v3/kv/range", &json!({"key": "AA==", "keys_only": true}), token).await;
         match read {
             Ok(_) => endpoint.reads.push(began.elapsed()),
-            Err(error) if endpoint.reads.is_empty() => return Err(error.context("a linearizable read")),
-            Err(_) => break,
+            // A policy may allow fewer reads in a row.
+            Err(error) if !endpoint.reads.is_empty() && error.to_string() == Error::TooManyRequests.message() => break,
+            Err(error) => {
+                endpoint.reads.clear();
+                return Err(error.context("a linearizable read"));
+            }
         }
     }
     endpoint.reads.sort();
@@ -439,6 +443,14 @@ pub(super) fn newest_backup(dir: &Path) -> Backup {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering},
+    };
+
+    use axum::{Router, routing::post};
+    use forebay_edge::http::HttpHandler;
+    use http::StatusCode;
     use tokio::{
         io::{AsyncReadExt as _, AsyncWriteExt as _},
         net::TcpListener,
@@ -479,6 +491,24 @@ mod tests {
             }
         });
         url
+    }
+
+    #[tokio::test]
+    async fn a_read_that_fails_after_others_is_reported_unless_a_limit_has_refused_it() {
+        for (error, reads, is_reported) in [(Error::TooManyRequests, 2, false), (Error::Timeout, 0, true)] {
+            let calls = Arc::new(AtomicUsize::new(0));
+            let range = async move || match calls.fetch_add(1, Ordering::Relaxed) {
+                ..2 => (StatusCode::OK, "{}".to_owned()),
+                _ => (StatusCode::SERVICE_UNAVAILABLE, json!({"message": error.message()}).to_string()),
+            };
+            let client_router = Router::new().route("/v3/kv/range", post(range)).fallback(async || "{}");
+            let http = HttpHandler { client_router, metrics_router: Router::new() };
+            let mut endpoint = Endpoint::default();
+            let asked =
+                api(&Target::this_process(String::new(), http, Duration::from_secs(30)), "", &mut endpoint, READS)
+                    .await;
+            assert_eq!((endpoint.reads.len(), asked.is_err()), (reads, is_reported), "{error}");
+        }
     }
 
     #[tokio::test]

@@ -3,7 +3,7 @@
 //! `GET /forebay/v1/doctor` returns all problems. `/health` names the worst failure in its `reason`, and
 //! `/readyz?verbose` lists those of the cluster. Both keep their status: a load balancer must not give up a gateway
 //! because one of the members behind it is down. Both respond at once, with the last findings. If these are old, new
-//! ones are collected for the next request.
+//! ones are collected for the next request. A failure of the cluster is checked again until it is over.
 
 use std::{cmp::Reverse, sync::Arc, time::Duration};
 
@@ -37,6 +37,8 @@ pub const PATH: &str = "/forebay/v1/doctor";
 
 /// How long findings are reused. Probes may come every second from many places.
 const REUSED: Duration = Duration::from_secs(5);
+/// How often a failure is checked again without a request.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// How long the page waits for new findings before it shows old ones.
 const RENEWAL_WAIT: Duration = Duration::from_millis(2500);
 const TIMEOUT: Duration = Duration::from_secs(3);
@@ -57,6 +59,8 @@ struct LiveDoctorInner {
     certificates: CertificateFiles,
     last: Mutex<Option<(Instant, Arc<[Finding]>)>>,
     examining: tokio::sync::Mutex<()>,
+    /// Held by the task that checks a failure again.
+    rechecking: tokio::sync::Mutex<()>,
 }
 
 impl LiveDoctor {
@@ -70,6 +74,7 @@ impl LiveDoctor {
             certificates,
             last: Mutex::default(),
             examining: tokio::sync::Mutex::default(),
+            rechecking: tokio::sync::Mutex::default(),
         }))
     }
 
@@ -102,6 +107,21 @@ impl LiveDoctor {
         findings.retain(|finding| finding.verdict >= CheckStatus::Warn);
         findings.sort_by_key(|finding| Reverse(finding.verdict));
         *self.0.last.lock() = Some((Instant::now(), findings.into()));
+        self.recheck_failures();
+    }
+
+    /// Renews the findings in the background while the cluster has a failure. Otherwise `/health` would report it to
+    /// the next request, however long ago it ended.
+    fn recheck_failures(&self) {
+        let doctor = self.clone();
+        tokio::spawn(async move {
+            let Ok(_rechecking) = doctor.0.rechecking.try_lock() else { return };
+            let is_failure = |finding: &Finding| finding.verdict == CheckStatus::Fail && STATE.contains(&finding.check);
+            while doctor.younger_than(Duration::MAX).is_some_and(|findings| findings.iter().any(is_failure)) {
+                time::sleep(RECHECK_INTERVAL).await;
+                doctor.renew().await;
+            }
+        });
     }
 
     /// The route of the page with all problems. It names quotas and their prefixes only to the operator.
@@ -161,5 +181,29 @@ fn public(finding: &Finding) -> &str {
     match finding.check {
         "quotas" => finding.evidence.split(':').next().unwrap_or_default(),
         _ => &finding.evidence,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicU64, Ordering};
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_failure_that_is_over_is_forgotten_without_a_request() {
+        let leader = Arc::new(AtomicU64::new(0));
+        let reported = Arc::clone(&leader);
+        let status =
+            async move || json!({"header": {"member_id": 1}, "leader": reported.load(Ordering::Relaxed)}).to_string();
+        let http = HttpHandler { client_router: Router::new().fallback(status), metrics_router: Router::new() };
+        let doctor = LiveDoctor::new("http://localhost", http, None, CertificateFiles::default());
+        let lacks_leader = || doctor.known().iter().any(|finding| finding.check == "leader");
+        doctor.renew().await;
+        assert!(lacks_leader());
+        time::sleep(5 * RECHECK_INTERVAL).await;
+        leader.store(1, Ordering::Relaxed);
+        time::sleep(2 * RECHECK_INTERVAL).await;
+        assert!(!lacks_leader());
     }
 }

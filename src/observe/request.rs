@@ -26,6 +26,8 @@ use crate::{flags::Problem, http_client};
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a gateway may take to try a policy.
 const TRIAL_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long a stream may be silent. A gateway sends three heartbeats in this time.
+pub(super) const STREAM_SILENCE_MAX: Duration = Duration::from_secs(15);
 const TIMED_OUT: &str = "timed out";
 
 /// Sends a GET and returns the whole response.
@@ -40,10 +42,11 @@ pub(super) fn post(endpoint: &str, page: &str, text: &str) -> Result<String, Pro
     io::read_to_string(body).map_err(|error| failed(endpoint, &error.to_string()))
 }
 
-/// Sends a GET and returns the response as a stream, which may be silent for any time.
+/// Sends a GET and returns the response as a stream. A read fails with [`io::ErrorKind::TimedOut`] after
+/// [`STREAM_SILENCE_MAX`], and may then be repeated.
 pub(super) fn stream(endpoint: &str, page: &str) -> Result<BufReader<impl Read>, Problem> {
     let body = exchange(endpoint, Method::GET, page, "", TIMEOUT)?;
-    Ok(BufReader::new(BlockingBody { silence_max: Duration::MAX, ..body }))
+    Ok(BufReader::new(BlockingBody { silence_max: STREAM_SILENCE_MAX, is_endless: true, ..body }))
 }
 
 fn exchange(endpoint: &str, method: Method, page: &str, text: &str, limit: Duration) -> Result<BlockingBody, Problem> {
@@ -60,7 +63,7 @@ fn exchange(endpoint: &str, method: Method, page: &str, text: &str, limit: Durat
         timeout(limit, http_client::send(connection, request)).await.context(TIMED_OUT)?
     });
     let (head, body) = response.map_err(|error| failed(endpoint, &error.to_string()))?.into_parts();
-    let body = BlockingBody { body, received: Bytes::new(), silence_max: limit, runtime };
+    let body = BlockingBody { body, received: Bytes::new(), silence_max: limit, is_endless: false, runtime };
     if head.status == StatusCode::OK {
         return Ok(body);
     }
@@ -91,6 +94,8 @@ struct BlockingBody {
     /// Data that has arrived and was not read yet.
     received: Bytes,
     silence_max: Duration,
+    /// Set for a stream, for which a closed connection is a normal end. Any other response would be cut short.
+    is_endless: bool,
     runtime: Runtime,
 }
 
@@ -100,6 +105,7 @@ impl Read for BlockingBody {
             match self.runtime.block_on(async { timeout(self.silence_max, self.body.frame()).await })? {
                 Some(Ok(frame)) => self.received = frame.into_data().unwrap_or_default(),
                 Some(Err(error)) if !is_closed(&error) => return Err(io::Error::other(error)),
+                Some(Err(_)) if !self.is_endless => return Err(io::Error::other("the response was cut short")),
                 _ => return Ok(0),
             }
         }

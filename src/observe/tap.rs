@@ -1,12 +1,16 @@
 //! `forebay tap`: prints the requests of a gateway as they complete.
 
-use std::{io::BufRead as _, ops::ControlFlow::Break, process::ExitCode};
+use std::{
+    io::{BufRead, ErrorKind},
+    ops::ControlFlow::Break,
+    process::ExitCode,
+};
 
 use serde_json::Value;
 
 use super::{
     arguments::{Arguments, OutputFormat},
-    request::{self, parse_json},
+    request::{self, STREAM_SILENCE_MAX, parse_json},
     table::{Table, bytes, plain},
 };
 use crate::{
@@ -17,21 +21,14 @@ use crate::{
 /// `forebay tap`: prints a line for each request, until the gateway or the reader closes the connection.
 pub fn tap(args: &[String]) -> Result<ExitCode, Problem> {
     let arguments = Arguments::read(args)?;
-    let mut events = request::stream(&arguments.endpoint, "tap")?;
+    let mut events =
+        EventLines { stream: request::stream(&arguments.endpoint, "tap?heartbeats")?, has_heartbeats: false };
     if arguments.output == OutputFormat::Csv
         && let Break(code) = print_part(&Table::new(&CSV_HEAD).csv())
     {
         return Ok(code);
     }
-    loop {
-        let mut line = String::new();
-        events
-            .read_line(&mut line)
-            .map_err(|error| Problem::new(format!("lost the connection to the gateway: {error}")))?;
-        // A gateway that stops while this command is behind may cut the last line.
-        if !line.ends_with('\n') {
-            break;
-        }
+    while let Some(line) = events.next_line()? {
         let event: Value = parse_json(&line)?;
         if !arguments.wants(&event) {
             continue;
@@ -51,6 +48,39 @@ pub fn tap(args: &[String]) -> Result<ExitCode, Problem> {
     }
     print_error("tap: the gateway has closed the connection\n");
     Ok(ExitCode::SUCCESS)
+}
+
+/// The lines of a tap, without its heartbeats.
+struct EventLines<R> {
+    stream: R,
+    /// Set from a heartbeat until the gateway falls silent. Older gateways send none, so their silence means nothing.
+    has_heartbeats: bool,
+}
+
+impl<R: BufRead> EventLines<R> {
+    /// Returns the next line, or `None` if the connection was closed. Warns if the gateway falls silent meanwhile.
+    fn next_line(&mut self) -> Result<Option<String>, Problem> {
+        let mut line = Vec::new();
+        loop {
+            match self.stream.read_until(b'\n', &mut line) {
+                Ok(_) if line == b"\n" => {
+                    self.has_heartbeats = true;
+                    line.clear();
+                }
+                // A gateway that stops while this command is behind may cut the last line.
+                Ok(_) => return Ok(line.ends_with(b"\n").then(|| String::from_utf8_lossy(&line).into_owned())),
+                Err(error) if error.kind() != ErrorKind::TimedOut => {
+                    return Err(Problem::new(format!("lost the connection to the gateway: {error}")));
+                }
+                Err(_) if std::mem::take(&mut self.has_heartbeats) => {
+                    print_error(&format!(
+                        "tap: the gateway has not responded for {STREAM_SILENCE_MAX:?}; still waiting\n"
+                    ));
+                }
+                Err(_) => {}
+            }
+        }
+    }
 }
 
 fn unquoted(value: &Value) -> String {
@@ -103,9 +133,28 @@ fn refusal(refused: &Value) -> String {
 
 #[cfg(test)]
 mod tests {
+    use std::io;
+
     use serde_json::json;
 
     use super::*;
+
+    /// Returns its parts in turn. `None` stands for a timeout.
+    struct Parts(std::vec::IntoIter<Option<&'static str>>);
+
+    impl io::Read for Parts {
+        fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+            self.0.next().unwrap_or(Some("")).ok_or(ErrorKind::TimedOut)?.as_bytes().read(buffer)
+        }
+    }
+
+    #[test]
+    fn heartbeats_and_pauses_leave_the_lines_intact() {
+        let parts = vec![None, Some("\na"), None, Some("b\n\n"), Some("c\ncut")];
+        let mut lines = EventLines { stream: io::BufReader::new(Parts(parts.into_iter())), has_heartbeats: false };
+        let mut next = || (lines.next_line().expect("no error"), lines.has_heartbeats);
+        assert_eq!([next(), next(), next()], [(Some("ab\n".into()), false), (Some("c\n".into()), true), (None, true)]);
+    }
 
     #[test]
     fn a_key_stays_text_in_csv() {

@@ -19,7 +19,7 @@ async fn a_tap_reports_a_full_disk_and_does_not_delay_a_stop() {
         command.stdout(File::create(output).unwrap()).stderr(Stdio::piped()).spawn().unwrap()
     };
     let recording = dir.path().join("recording");
-    let (mut failing, working) = (tap("/dev/full".as_ref()), tap(&recording));
+    let (mut failing, mut working) = (tap("/dev/full".as_ref()), tap(&recording));
     let began = Instant::now();
     while failing.try_wait().unwrap().is_none() || recording.metadata().unwrap().len() == 0 {
         assert!(began.elapsed() < Duration::from_secs(60), "{}", up.log_text());
@@ -30,6 +30,11 @@ async fn a_tap_reports_a_full_disk_and_does_not_delay_a_stop() {
     assert!(code == Some(1) && message.contains("No space left"), "{code:?} {message}");
 
     up.end(1).await;
+    let stopped = Instant::now();
+    while working.try_wait().unwrap().is_none() {
+        assert!(stopped.elapsed() < Duration::from_secs(60), "the tap does not end");
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
     // A stop that waits for the tap breaks the connection at the end of its grace period.
     let expected = (Some(0), "tap: the gateway has closed the connection\n".to_owned());
     assert_eq!(ending(working.wait_with_output().unwrap()), expected);

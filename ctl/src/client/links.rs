@@ -45,10 +45,12 @@ const KEEPALIVE_TIMEOUT_IF_ZERO: Duration = Duration::from_secs(20);
 /// The age from which a connection may have been dropped unnoticed.
 const OLD_AFTER: Duration = Duration::from_secs(10);
 
+const NO_ANSWER: &str = "no answer";
+
 /// The state of the connection to one endpoint.
 #[derive(Clone)]
 enum Link {
-    /// Not connected. Contains the reason why the last attempt failed.
+    /// Not connected. Contains the reason why the last attempt failed; `None` while no attempt has failed yet.
     Down(Option<String>),
     /// Connected since this time.
     Up(Channel, time::Instant),
@@ -56,6 +58,7 @@ enum Link {
 
 /// The connections of a client.
 pub(super) struct Links {
+    endpoints: Vec<String>,
     sender: Arc<watch::Sender<Vec<Link>>>,
     states: watch::Receiver<Vec<Link>>,
     /// Wakes the task that connects to an endpoint again.
@@ -68,15 +71,14 @@ impl Links {
     /// Starts to connect to every endpoint.
     pub(super) fn open(settings: &ClientSettings) -> Links {
         let count = settings.endpoints.len();
-        let silent = |endpoint: &String| Link::Down(Some(format!("{endpoint}: no answer")));
-        let (sender, states) = watch::channel(settings.endpoints.iter().map(silent).collect());
+        let (sender, states) = watch::channel(vec![Link::Down(None); count]);
         let sender = Arc::new(sender);
         let lost: Vec<Arc<Notify>> = std::iter::repeat_with(Arc::default).take(count).collect();
         for (at, endpoint) in settings.endpoints.iter().enumerate() {
             let keeping = keep(settings.clone(), endpoint.clone(), at, sender.clone(), lost[at].clone());
             tokio::spawn(keeping);
         }
-        Links { sender, states, lost, turn: Cell::new(0) }
+        Links { endpoints: settings.endpoints.clone(), sender, states, lost, turn: Cell::new(0) }
     }
 
     /// Returns the next working connection and its number. Waits if there is none.
@@ -132,11 +134,11 @@ impl Links {
         }
     }
 
-    /// Returns the reasons why there is no connection, with one line for each endpoint that has one.
+    /// Returns the reasons why there is no connection, with one line for each endpoint without one.
     fn reasons(&self) -> Option<String> {
         let states = self.states.borrow();
-        let reasons = states.iter().filter_map(|link| match link {
-            Link::Down(why) => why.clone(),
+        let reasons = states.iter().zip(&self.endpoints).filter_map(|(link, endpoint)| match link {
+            Link::Down(why) => Some(format!("{endpoint}: {}", why.as_deref().unwrap_or(NO_ANSWER))),
             Link::Up(..) => None,
         });
         let reasons: Vec<String> = reasons.collect();
@@ -159,7 +161,7 @@ async fn keep(
             let channel = connect(&settings, &endpoint, report).await?;
             reports.recv().await.unwrap_or_else(|| Err(greeting::CLOSED.to_owned())).map(|()| channel)
         };
-        match timeout(CONNECT_TIMEOUT, connecting).await.unwrap_or_else(|_| Err("no answer".to_owned())) {
+        match timeout(CONNECT_TIMEOUT, connecting).await.unwrap_or_else(|_| Err(NO_ANSWER.to_owned())) {
             Ok(channel) => {
                 pause = PAUSES.0;
                 // Several requests may have reported the previous connection as broken. Ignore these reports.
@@ -180,7 +182,7 @@ async fn keep(
             Err(why) => {
                 states.send_modify(|states| {
                     if let Link::Down(reason) = &mut states[at] {
-                        *reason = Some(format!("{endpoint}: {why}"));
+                        *reason = Some(why);
                     }
                 });
                 tokio::select! {
@@ -274,5 +276,7 @@ mod tests {
         assert_eq!(attempts.load(Ordering::Relaxed), 4);
         let ready = timeout(OLD_AFTER, links.ready(None)).await.expect("a connection");
         assert_eq!(ready.ok().map(|(at, _)| at), Some(1));
+        links.lost(1);
+        assert_eq!(links.reasons().as_deref(), Some("a:1: timed out\nb:1: no answer"), "the new attempt is under way");
     }
 }

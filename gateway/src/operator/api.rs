@@ -12,7 +12,7 @@
 //!
 //! [`AdmissionConfig::admin_token`]: crate::AdmissionConfig::admin_token
 
-use std::{convert::Infallible, fmt::Display, num::NonZeroU32, sync::Arc};
+use std::{convert::Infallible, fmt::Display, num::NonZeroU32, sync::Arc, time::Duration};
 
 use axum::{
     Extension, Router,
@@ -201,12 +201,22 @@ async fn policy_trial(State(admission): State<Admission>, PostedPolicy(loaded): 
 
 /// Sends every request from now on, one per line, for as long as the client reads. A client that reads too slowly
 /// misses some, and gets their number.
-async fn tap(State(admission): State<Admission>) -> Response {
+///
+/// With `?heartbeats`, it also sends an empty line at once and every five seconds. So load balancers keep the
+/// connection open, and the client notices a frozen gateway.
+async fn tap(State(admission): State<Admission>, uri: Uri) -> Response {
+    const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
     let subscribers = &admission.0.reporter.tap;
-    let lines = stream::unfold(subscribers.subscribe(), |subscriber| async move {
-        Some((Ok::<_, Infallible>(subscriber.next_line().await), subscriber))
+    let lines =
+        stream::unfold(subscribers.subscribe(), async |subscriber| Some((subscriber.next_line().await, subscriber)));
+    let has_heartbeats = uri.query().is_some_and(|query| query.split('&').any(|word| word == "heartbeats"));
+    let heartbeats = stream::unfold(has_heartbeats.then_some(Duration::ZERO), async |pause| {
+        tokio::time::sleep(pause?).await;
+        Some((Bytes::from_static(b"\n"), Some(HEARTBEAT_INTERVAL)))
     });
-    let lines = lines.take_until(subscribers.stopped.clone().cancelled_owned());
+    let lines = stream::select(lines, heartbeats)
+        .map(Ok::<_, Infallible>)
+        .take_until(subscribers.stopped.clone().cancelled_owned());
     (Extension(StreamingResponse), [(CONTENT_TYPE, "application/x-ndjson")], Body::from_stream(lines)).into_response()
 }
 

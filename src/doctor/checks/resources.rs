@@ -399,7 +399,7 @@ pub(super) fn data(facts: &Facts) -> Finding {
 const BACKUP_AGE_MAX: Duration = Duration::from_secs(36 * 3600);
 
 pub(super) fn backups(facts: &Facts) -> Finding {
-    let first = facts.endpoints.iter().find(|endpoint| endpoint.silent.is_none());
+    let first = facts.endpoints.iter().find(|endpoint| endpoint.silent.is_none()).or(facts.endpoints.first());
     let first = first.map_or("127.0.0.1:2379", |endpoint| endpoint.url.as_str());
     let save = |dir: &str| {
         let save = facts.access.ctl(first, r#"snapshot save "$file""#);

@@ -26,6 +26,29 @@ async fn line(tap: &mut Body) -> Value {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_tap_gets_heartbeats_only_if_it_asks_for_them() {
+    let setup = Setup::new(Store::default(), policy(POLICY));
+    let (mut plain, mut beating) = (page(&setup.gateway, "tap").await, page(&setup.gateway, "tap?heartbeats").await);
+    let began = Instant::now();
+    for second in [0, 5, 10] {
+        let data = beating.frame().await.expect("the tap is open").unwrap().into_data().unwrap();
+        assert_eq!((&data[..], began.elapsed().as_secs()), (&b"\n"[..], second));
+    }
+    setup.call(get("a")).await;
+    assert_eq!([&line(&mut plain).await["rpc"], &line(&mut beating).await["rpc"]], ["Range"; 2]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_tap_shows_how_long_a_refused_call_has_waited_for_a_seat() {
+    let setup = Setup::new(Store::new(0, 0, Duration::from_secs(4)), policy("  flowRules: []\n"));
+    let mut tap = page(&setup.gateway, "tap").await;
+    join_all([(); 2].map(|()| setup.call(put("/r/long", 1 << 20)))).await;
+    let refused = line(&mut tap).await;
+    assert_eq!(refused["refused"]["reason"], "queue-timeout");
+    assert!(refused["seatWaitMicros"] == refused["tookMicros"] && refused["tookMicros"] != 0, "{refused}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_refusal_is_the_same_in_the_response_the_tap_and_the_metrics() {
     let setup = Setup::new(Store::default(), policy(POLICY));
     let mut tap = page(&setup.gateway, "tap").await;
