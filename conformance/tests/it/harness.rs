@@ -3,12 +3,22 @@
 //! Rust's own harness runs one test for each core. Most tests here wait for elections and timeouts, so that would leave
 //! the machine idle. Instead, each test states its [`Load`]. The command line is that of Rust's harness.
 
-use std::{env, panic::resume_unwind, process::ExitCode, sync::LazyLock, thread, time::Instant};
+use std::{
+    env,
+    panic::resume_unwind,
+    process::ExitCode,
+    sync::LazyLock,
+    thread,
+    time::{Duration, Instant},
+};
 
+use anyhow::Context as _;
 use forebay_conformance::peers::Missing;
 use futures::{executor::block_on, future::LocalBoxFuture};
 use libtest_mimic::{Arguments, Completion, Failed, Trial};
-use tokio::sync::Semaphore;
+use tokio::{sync::Semaphore, time::timeout};
+
+use crate::settings::setting;
 
 /// How much of the machine a test takes. Tests queue for their slots in roughly this order.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -58,7 +68,10 @@ impl Slots {
             }
             // The body comes first, because it may move this thread into a namespace that the runtime must inherit.
             let body = (test.body)();
-            tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?.block_on(body)
+            let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
+            let limit = setting("TIME_LIMIT").map_or(Duration::MAX, Duration::from_secs);
+            let ended = runtime.block_on(async { timeout(limit, body).await });
+            ended.with_context(|| format!("the test did not end within {limit:?}"))?
         };
         // A new thread, because only root can undo a nice value. Its name appears in the message of a panic.
         let result = thread::scope(|scope| {

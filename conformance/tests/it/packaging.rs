@@ -14,7 +14,7 @@ use forebay_conformance::{
 };
 use forebay_loadtest::process::{KillOnDrop, etcd_flags, free_address};
 
-use crate::{command_succeeds, harness::tests};
+use crate::{command_succeeds, exit_within, harness::tests};
 
 tests! {
     Light systemd_gets_ready_watchdog_and_stopping_notifications;
@@ -72,8 +72,8 @@ async fn systemd_gets_ready_watchdog_and_stopping_notifications() -> anyhow::Res
     for (mut role, socket) in [gateway, server] {
         assert!((0..2).all(|_| receive(&socket) == "WATCHDOG=1"));
         role.signal(rustix::process::Signal::TERM).unwrap();
-        while !receive(&socket).starts_with("STOPPING=1\n") {}
-        role.wait().unwrap();
+        assert!((0..1000).any(|_| receive(&socket).starts_with("STOPPING=1\n")), "it ignores the signal");
+        assert!(exit_within(&mut role, Duration::from_secs(60)).await?.is_some(), "it does not end");
     }
     Ok(())
 }

@@ -514,7 +514,10 @@ async fn a_policy_file_is_followed_and_a_broken_one_changes_nothing() {
         [(text("3/s, burst: 3"), 3, 1.0), ("flowRules: [".into(), 3, 0.0), (text("2/s, burst: 2"), 2, 1.0)]
     {
         std::fs::write(&path, content).unwrap();
-        while passes(most).await != most || setup.metric("forebay_admission_policy_is_current") != current {}
+        let reloaded = async {
+            while passes(most).await != most || setup.metric("forebay_admission_policy_is_current") != current {}
+        };
+        time::timeout(Duration::from_secs(3600), reloaded).await.expect("a change is noticed");
     }
     assert!(setup.metric("forebay_admission_policy_reloads_total") >= 3.0);
 }

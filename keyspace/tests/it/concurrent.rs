@@ -125,11 +125,10 @@ fn readers_see_whole_revisions_while_one_writes_and_compacts() {
                 }
             });
         }
-        let is_done = &is_done;
-        scope.spawn(move || {
-            write(keyspace, &mut StdRng::seed_from_u64(9));
-            is_done.store(true, Ordering::Relaxed);
-        });
+        // The readers must end even if the writer panics.
+        let written = scope.spawn(move || write(keyspace, &mut StdRng::seed_from_u64(9))).join();
+        is_done.store(true, Ordering::Relaxed);
+        written.unwrap();
     });
     assert!(reads.into_inner() > 0);
     assert_eq!(reader.revision(), 2 + ROUNDS as i64);

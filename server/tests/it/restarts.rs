@@ -26,8 +26,8 @@ use forebay_storage::{
 };
 
 use crate::support::{
-    Node, alarm, all, bytes, compaction, copy_dir, delete, error, get, grant, leased, new_dir, op, put, refusal,
-    watching_all, zero,
+    Node, alarm, all, bytes, compaction, copy_dir, delete, error, eventually, get, grant, leased, new_dir, op, put,
+    refusal, watching_all, zero,
 };
 
 /// The state that clients can see, and that a restart must not change.
@@ -276,9 +276,7 @@ async fn a_crash_under_load_keeps_acknowledged_writes_and_txns_stay_atomic() {
         .collect();
     for _ in 0..4 {
         let target = acknowledged[0].load(Ordering::Acquire) + 20;
-        while acknowledged[0].load(Ordering::Acquire) < target {
-            tokio::time::sleep(Duration::from_millis(1)).await;
-        }
+        eventually("20 more writes", async || acknowledged[0].load(Ordering::Acquire) >= target).await;
         let promised = acknowledged.each_ref().map(|number| number.load(Ordering::Acquire));
         let crashed = node.crashed().await;
         let mut total = 0;
@@ -325,9 +323,7 @@ async fn a_stop_under_load_answers_everybody_and_loses_nothing() {
             })
         })
         .collect();
-    while written.load(Ordering::Relaxed) < 500 {
-        tokio::time::sleep(Duration::from_millis(1)).await;
-    }
+    eventually("500 writes", async || written.load(Ordering::Relaxed) >= 500).await;
     node.member.stop().await;
     let mut promised = Vec::new();
     for writer in writers {

@@ -350,13 +350,18 @@ fn readers_and_snapshots_in_other_threads_see_whole_commits() {
                 }
             });
         }
-        for generation in 1..150 {
-            put_all(generation);
-            if generation % 50 == 0 {
-                db.defragment().unwrap();
+        let writer = scope.spawn(|| {
+            for generation in 1..150 {
+                put_all(generation);
+                if generation % 50 == 0 {
+                    db.defragment().unwrap();
+                }
             }
-        }
+        });
+        // The readers must end even if the writer panics.
+        let written = writer.join();
         done.store(true, Ordering::Relaxed);
+        written.unwrap();
     });
     assert_eq!(db.open_readers(), 0);
     // No free pages were held back permanently.
