@@ -45,6 +45,8 @@ const KEEPALIVE_TIMEOUT_IF_ZERO: Duration = Duration::from_secs(20);
 /// The age from which a connection may have been dropped unnoticed.
 const OLD_AFTER: Duration = Duration::from_secs(10);
 
+/// The receive window of a stream. A server sends one window for each round trip: 56 MB a second at 150 ms.
+const STREAM_WINDOW: u32 = 8 << 20;
 const NO_ANSWER: &str = "no answer";
 
 /// The state of the connection to one endpoint.
@@ -204,8 +206,8 @@ async fn connect(
     // The dialer decides where to connect. This URL only sets the authority of requests, which cannot be a path.
     let mut to = Endpoint::from_shared(format!("http://{authority}"))
         .unwrap_or_else(|_| Endpoint::from_static("http://localhost"))
-        .initial_stream_window_size(1 << 20)
-        .initial_connection_window_size(8 << 20);
+        .initial_stream_window_size(STREAM_WINDOW)
+        .initial_connection_window_size(4 * STREAM_WINDOW);
     if let Some(origin) = endpoint.starts_with("https://").then(|| endpoint.parse().ok()).flatten() {
         // Load balancers see this scheme. In the URL above, it would make tonic add TLS of its own.
         to = to.origin(origin);
