@@ -21,6 +21,10 @@ use tonic::Status;
 use super::scenario::value;
 use crate::{client::Connection, raw};
 
+/// The codes of requests that their client was not allowed to make. The user of the replay may be allowed to. etcd
+/// reports a missing login as an invalid argument.
+const DENIED_CODES: [&str; 3] = ["PermissionDenied", "Unauthenticated", "InvalidArgument"];
+
 /// A line of the recording.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -30,6 +34,8 @@ struct Line {
     client: String,
     #[serde(default)]
     rpc: String,
+    #[serde(default)]
+    code: String,
     request: Option<Value>,
     /// A tap that is too slow reports how many requests it missed.
     missed: Option<u64>,
@@ -41,7 +47,7 @@ pub struct Recording {
     requests: Vec<RecordedCall>,
     /// The number of clients that sent them.
     pub clients: usize,
-    /// Calls that are not replayed: streams, leases, and requests that were too large to record.
+    /// Calls that are not replayed: streams, leases, and requests that were denied or too large to record.
     pub left_out: u64,
     /// Requests that the tap missed.
     pub missed: u64,
@@ -112,7 +118,7 @@ impl Recording {
             let line: Line = serde_json::from_str(&text)
                 .with_context(|| format!("line {number} is no line of `forebay tap -o json`"))?;
             recording.missed += line.missed.unwrap_or(0);
-            let request = match line.request {
+            let request = match line.request.filter(|_| !DENIED_CODES.contains(&&*line.code)) {
                 Some(request) => Request::of(&line.rpc, request).with_context(|| format!("line {number}"))?,
                 None => None,
             };
@@ -239,6 +245,15 @@ mod tests {
         let Request::Txn(txn) = &txn.request else { panic!("{txn:?}") };
         let Some(Op::RequestPut(put)) = &txn.success[0].request else { panic!("{txn:?}") };
         assert!(txn.compare.is_empty() && put.lease == 0);
+    }
+
+    #[test]
+    fn a_request_that_was_denied_is_not_replayed() {
+        let delete = |code| json!({"atMicros": 1, "rpc": "DeleteRange", "code": code, "request": {"key": "Lw=="}});
+        let codes = ["PermissionDenied", "Unauthenticated", "InvalidArgument", "Ok", "ResourceExhausted"];
+        let text = codes.map(|code| delete(code).to_string() + "\n").concat();
+        let recording = Recording::read(text.as_bytes()).expect("it can be read");
+        assert_eq!((recording.left_out, recording.requests.len()), (3, 2));
     }
 
     #[test]
