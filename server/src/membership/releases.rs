@@ -32,13 +32,17 @@ const fn release(minor: u64, patch: u64) -> Version {
 }
 
 /// All known faults, the worst first.
-const FAULTS: [KnownFault; 16] = [
+const FAULTS: [KnownFault; 17] = [
     KnownFault { what: "can diverge from the other members after a crash", fixed_in: &[(5, 3)] },
     KnownFault { what: "uses stale permissions after a snapshot from its leader", fixed_in: &[(4, 22), (5, 6)] },
     KnownFault { what: "can lose revisions if it crashes during a defragmentation", fixed_in: &[(5, 6)] },
     KnownFault {
         what: "can corrupt its data if a snapshot arrives during a defragmentation",
         fixed_in: &[(4, 38), (5, 23), (6, 5)],
+    },
+    KnownFault {
+        what: "can miss later writes if it restarts after a change of users or roles, before a key is written",
+        fixed_in: &[(4, 9)],
     },
     KnownFault { what: "forgets leases with negative ids when it restarts", fixed_in: &[(4, 20), (5, 5)] },
     KnownFault {
