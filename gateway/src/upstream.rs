@@ -73,14 +73,17 @@ impl Upstream {
         }
     }
 
-    /// Returns by which factor limits on the data under way must grow, because most of that data is in the network.
-    /// The nearest member counts, so that one busy member does not pass for a distant one.
-    pub(crate) fn distance_factor(&self) -> u32 {
-        let Upstream::Remote(Pool(pool)) = self else { return 1 };
+    /// Returns the round-trip time to the nearest member, so that one busy member does not pass for a distant one.
+    pub(crate) fn round_trip(&self) -> Duration {
+        let Upstream::Remote(Pool(pool)) = self else { return Duration::ZERO };
         let endpoints = pool.endpoints.load();
         let connected = endpoints.iter().filter(|endpoint| endpoint.is_connected());
-        let round_trip = connected.map(|endpoint| endpoint.round_trip.get()).min().unwrap_or_default();
-        (1 + round_trip.div_duration_f32(DISTANCE_STEP) as u32).min(DISTANCE_FACTOR_MAX)
+        connected.map(|endpoint| endpoint.round_trip.get()).min().unwrap_or_default()
+    }
+
+    /// Returns by which factor limits on the data under way must grow, because most of that data is in the network.
+    pub(crate) fn distance_factor(&self) -> u32 {
+        (1 + self.round_trip().div_duration_f32(DISTANCE_STEP) as u32).min(DISTANCE_FACTOR_MAX)
     }
 
     /// Returns a receiver that changes with each new connection, which may lead to another server than the last one.

@@ -53,7 +53,7 @@ use crate::{
     own_calls::caller::{HAS_NAMESPACES, MIRROR},
     request::{
         admitted::AdmittedRequest,
-        call::{Call, CallFailure, Handler, OwnPage, SkippableLayer},
+        call::{Call, CallFailure, Handler, SkippableLayer, WideWindow},
         summary::RangeSummary,
     },
     upstream::Upstream,
@@ -70,7 +70,7 @@ const KEYS_PER_OBJECT: u64 = 32;
 const PAGE_BYTES_MAX: u64 = 4 << 20;
 /// Objects in the first page if the size of the objects is unknown.
 const PAGE_OBJECTS: u64 = 500;
-/// Objects in a page at most. Small objects cost time too.
+/// Objects in a page of a near member at most. Small objects cost time too.
 const PAGE_OBJECTS_MAX: u64 = 10_000;
 /// The usual size of a record without its value, at most.
 const KEY_BYTES: u64 = 128;
@@ -198,7 +198,7 @@ impl<S: Handler> PagedListLayer<S> {
 fn page_head(mut head: request::Parts) -> request::Parts {
     head.headers.remove(forebay_edge::grpc::TIMEOUT);
     head.headers.insert(MIRROR, HeaderValue::from_static("true"));
-    head.extensions.insert(OwnPage);
+    head.extensions.insert(WideWindow);
     head
 }
 
@@ -287,7 +287,8 @@ impl<S: Handler> PagedRead<S> {
 /// The number of objects in the page after this one.
 fn next_page_objects(page: &page::Page, page_bytes: u64) -> u64 {
     let fitting = |bytes: u64| bytes * page.objects / page.bytes().max(1);
-    (page.count / KEYS_PER_OBJECT).clamp(fitting(page_bytes), fitting(PAGE_BYTES_MAX)).clamp(1, PAGE_OBJECTS_MAX)
+    let objects_max = PAGE_OBJECTS_MAX * page_bytes / PAGE_BYTES;
+    (page.count / KEYS_PER_OBJECT).clamp(fitting(page_bytes), fitting(PAGE_BYTES_MAX)).clamp(1, objects_max)
 }
 
 /// The most objects that the client wants.
@@ -309,5 +310,7 @@ mod tests {
         assert_eq!([next(1_000_000, 10), next(1_000_000, 9 << 20)], [PAGE_OBJECTS_MAX, 1]);
         let few_keys = page::Page { objects: 1, count: 2_000, records: vec![0; 1 << 10].into(), ..Default::default() };
         assert_eq!(next_page_objects(&few_keys, 3 * PAGE_BYTES), 3_072, "a distant member");
+        let small_keys = page::Page { records: vec![0; 10].into(), ..few_keys };
+        assert_eq!(next_page_objects(&small_keys, 3 * PAGE_BYTES), 3 * PAGE_OBJECTS_MAX);
     }
 }

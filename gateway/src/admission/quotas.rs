@@ -10,6 +10,7 @@ mod budget;
 mod byte_counts;
 mod byte_quotas;
 mod counting;
+mod deadline;
 mod guard;
 mod guard_value;
 mod guarded_writes;
@@ -48,8 +49,6 @@ use crate::{
     upstream::Upstream,
 };
 
-/// How long a quota in Shadow mode may delay a write.
-const SHADOW_MAX: Duration = Duration::from_millis(100);
 /// The reason in the refusal of a write that there was no time to decide about.
 const UNDECIDED: &str = "quota-busy";
 /// Limits warnings about quotas that the gateway cannot count.
@@ -60,6 +59,7 @@ pub(crate) struct QuotaLayer<S> {
     inner: Arc<S>,
     admission: Admission,
     mirror_view: Option<MirrorView>,
+    upstream: Upstream,
     outages: OutageDetector,
     /// Tasks that end with the layer.
     _tasks: JoinSet<()>,
@@ -78,8 +78,8 @@ impl<S> QuotaLayer<S> {
             admission.0.byte_counts.watch(mirror_view);
         }
         _tasks.spawn(admission.clone().keep_counting());
-        let outages = OutageDetector::new(&admission, upstream);
-        QuotaLayer { inner: Arc::new(inner), admission, mirror_view, outages, _tasks }
+        let outages = OutageDetector::new(&admission, upstream.clone());
+        QuotaLayer { inner: Arc::new(inner), admission, mirror_view, upstream, outages, _tasks }
     }
 
     fn caller(&self, admitted: &Arc<AdmittedRequest>, call: &Call) -> QuotaCaller<'_, S> {

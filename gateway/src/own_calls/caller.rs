@@ -18,7 +18,7 @@ use tonic::{Code, Status};
 use super::identity::CallerIdentity;
 use crate::{
     clock::upstream_timeout,
-    request::call::{Call, CallFailure, Handler, OwnPage, OwnStream},
+    request::call::{Call, CallFailure, Handler, OwnStream, WideWindow},
     response::{self, ResponseReader},
     upstream::{Upstream, UpstreamMember},
 };
@@ -45,17 +45,23 @@ pub(crate) struct UpstreamCaller {
     requires_leader: bool,
     /// A metadata key that every call carries.
     mark: Option<HeaderName>,
+    has_wide_window: bool,
 }
 
 impl UpstreamCaller {
     pub(crate) fn new(upstream: Upstream) -> UpstreamCaller {
-        UpstreamCaller { upstream, member: None, requires_leader: false, mark: None }
+        UpstreamCaller { upstream, member: None, requires_leader: false, mark: None, has_wide_window: false }
     }
 
     /// Returns a caller that requires a leader, or not. A member without one refuses the calls of such a caller at
     /// once, and ends its streams.
     pub(crate) fn with_leader_required(&self, requires_leader: bool) -> UpstreamCaller {
         UpstreamCaller { requires_leader, ..self.clone() }
+    }
+
+    /// Returns a caller whose streams begin with a [`WideWindow`], or not. Those of lists always do.
+    pub(crate) fn with_wide_window(&self, has_wide_window: bool) -> UpstreamCaller {
+        UpstreamCaller { has_wide_window, ..self.clone() }
     }
 
     /// Returns a caller whose calls carry the metadata [`MIRROR`].
@@ -142,8 +148,9 @@ impl UpstreamCaller {
         // Only these streams need the mark. All others end by themselves.
         if method.effect == Effect::Stream {
             request.extensions_mut().insert(OwnStream(Scope::Cluster));
-        } else if matches!(method.rpc, Rpc::Range | Rpc::RangeStream) {
-            request.extensions_mut().insert(OwnPage);
+        }
+        if self.has_wide_window || matches!(method.rpc, Rpc::Range | Rpc::RangeStream) {
+            request.extensions_mut().insert(WideWindow);
         }
         self.send(method, request, None).await.map_err(unavailable)
     }

@@ -43,6 +43,10 @@ impl GatewayClient {
         self.has_user
     }
 
+    pub(crate) fn upstream(&self) -> &Upstream {
+        self.caller.upstream()
+    }
+
     /// Sends one request and waits for one response, each attempt at most for `timeout`. If the upstream rejects the
     /// token, the client logs in again and repeats the call, a few times at most.
     ///

@@ -76,10 +76,10 @@ pub struct OwnCall;
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct OwnStream(pub(crate) Scope);
 
-/// Marks the request for a part of a list that the gateway itself reads, however slow its clients are. The response
-/// needs no small receive window at first.
+/// Marks a request for which the gateway expects some megabytes: a page of a list, or a turn of a long catch-up. The
+/// response needs no small receive window at first.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct OwnPage;
+pub(crate) struct WideWindow;
 
 /// One layer of the stack, with everything below it.
 ///

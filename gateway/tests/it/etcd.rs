@@ -43,6 +43,12 @@ impl Etcd {
         took
     }
 
+    /// Restarts the member with one more flag.
+    pub(crate) async fn restart_with(&mut self, flag: &str) {
+        self.command.arg(flag);
+        self.restart().await;
+    }
+
     /// Restarts the member with the binary of another release.
     pub(crate) async fn switch_to(&mut self, release: &str) {
         let mut command = Command::new(etcd_binary(&format!("{release}/etcd")).expect("the release is installed"));

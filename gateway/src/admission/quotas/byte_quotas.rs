@@ -22,9 +22,9 @@ use http::HeaderMap;
 use tokio::time::{self, Instant};
 use tonic::Code;
 
-use super::{QuotaLayer, WARNINGS, undecided};
+use super::{QuotaLayer, WARNINGS, deadline::decision_deadline, undecided};
 use crate::{
-    admission::{Admission, AdmissionState, active_policy::ActivePolicy, refusal::Refusal, wait_limit},
+    admission::{Admission, AdmissionState, active_policy::ActivePolicy, refusal::Refusal},
     mirror::{FilledMirror, MirrorView},
     request::{admitted::AdmittedRequest, call::CallFailure},
     response,
@@ -102,8 +102,7 @@ impl<S> QuotaLayer<S> {
         {
             self.byte_quota_exceeded(&active_policy, &exceeded)?;
         }
-        let now = Instant::now();
-        let until = now + wait_limit(now, deadline);
+        let until = decision_deadline(Mode::Enforce, Instant::now(), deadline, self.upstream.round_trip());
         let mut is_fresh = false;
         loop {
             // Uses the policy that is active now. If writes used different policies, the ledger would have to be

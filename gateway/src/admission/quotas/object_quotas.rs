@@ -21,18 +21,16 @@ use futures::FutureExt as _;
 use tokio::time::{self, Instant};
 
 use super::{
-    QuotaLayer, SHADOW_MAX,
+    QuotaLayer,
     budget::ObjectBudget,
     counting::{EarlyAnswer, QuotaCaller, in_time},
+    deadline::decision_deadline,
     guard::LATEST,
     guarded_writes::send_as_update,
 };
-use crate::{
-    admission::wait_limit,
-    request::{
-        admitted::AdmittedRequest,
-        call::{Call, Handler},
-    },
+use crate::request::{
+    admitted::AdmittedRequest,
+    call::{Call, Handler},
 };
 
 /// The room that is left to writes with a guard.
@@ -88,13 +86,13 @@ impl<S: Handler> QuotaLayer<S> {
         upstream: &QuotaCaller<'_, S>,
         call: Box<Call>,
     ) -> Result<Box<Response>, EarlyAnswer> {
-        let arrived_at = Instant::now();
-        let until = arrived_at + wait_limit(arrived_at, call.deadline);
+        let (now, round_trip) = (Instant::now(), self.upstream.round_trip());
+        let until = decision_deadline(Mode::Enforce, now, call.deadline, round_trip);
         let (mut near, mut pending) = (Vec::new(), Vec::new());
         for demand in demands {
             if demand.quota.mode == Mode::Shadow {
-                let _ =
-                    time::timeout_at(until.min(arrived_at + SHADOW_MAX), self.count_shadowed(upstream, demand)).await;
+                let until = decision_deadline(Mode::Shadow, now, call.deadline, round_trip);
+                let _ = time::timeout_at(until, self.count_shadowed(upstream, demand)).await;
             } else if demand.is_far_from_limit(in_time(demand.quota, until, upstream.counted(&demand.budget)).await?) {
                 pending.push(demand.budget.add_pending(demand.keys.len()));
             } else {

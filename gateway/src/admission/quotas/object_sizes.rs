@@ -9,13 +9,11 @@ use forebay_proto::KeyRange;
 use tokio::time::Instant;
 
 use super::{
-    QuotaLayer, SHADOW_MAX,
+    QuotaLayer,
     counting::{EarlyAnswer, QuotaCaller, in_time},
+    deadline::decision_deadline,
 };
-use crate::{
-    admission::wait_limit,
-    request::{admitted::AdmittedRequest, call::Handler},
-};
+use crate::request::{admitted::AdmittedRequest, call::Handler};
 
 /// An object that a write puts, although it is larger than a quota allows.
 pub(super) struct OversizedPut<'a> {
@@ -47,18 +45,18 @@ impl<S: Handler> QuotaLayer<S> {
         upstream: &QuotaCaller<'_, S>,
     ) -> Result<(), EarlyAnswer> {
         let now = Instant::now();
-        let wait_max = wait_limit(now, upstream.deadline);
         let is_termination = !oversized.is_empty() && upstream.admitted.txn().is_some_and(|txn| is_termination(&txn));
         for OversizedPut { quota, key, bytes, bytes_max } in oversized {
             if quota.hard.for_write(is_termination).object_bytes >= Some(bytes) {
                 continue;
             }
+            let until = decision_deadline(quota.mode, now, upstream.deadline, self.upstream.round_trip());
             let is_allowed = (quota.allow_updates || is_termination)
                 && match quota.mode {
-                    Mode::Enforce => in_time(quota, now + wait_max, upstream.stored_size(key)).await? >= bytes,
-                    Mode::Shadow => in_time(quota, now + wait_max.min(SHADOW_MAX), upstream.stored_size(key))
-                        .await
-                        .is_ok_and(|stored| stored >= bytes),
+                    Mode::Enforce => in_time(quota, until, upstream.stored_size(key)).await? >= bytes,
+                    Mode::Shadow => {
+                        in_time(quota, until, upstream.stored_size(key)).await.is_ok_and(|stored| stored >= bytes)
+                    }
                 };
             if !is_allowed {
                 self.exceeded(quota, &quota.exceeded(Resource::ObjectBytes, &quota.prefix, 0, bytes_max, bytes))

@@ -2,7 +2,8 @@
 //!
 //! A private watch is opened with the client's token, so the upstream checks the client's permission. The watch
 //! requests progress notifications. Without them, a watch of a range in which nothing happens would never show that it
-//! has reached the mirror's revision.
+//! has reached the mirror's revision. Old releases answer such requests too early or not at all, so there the watch
+//! relies on periodic notifications. etcd has always sent those only to synced watchers, and behind their events.
 //!
 //! Memory for each message is reserved at the client's listener before the message is received. Otherwise, many clients
 //! that do not read could each keep the whole history in memory. If there is no memory, the watch is closed. It is
@@ -87,7 +88,7 @@ pub(super) fn catch_up(
         is_lasting: wanted.lasting,
         awaited,
         prepaid: None,
-        request: WatchCreateRequest { fragment: false, watch_id: 0, ..wanted.request },
+        request: WatchCreateRequest { fragment: false, watch_id: 0, progress_notify: true, ..wanted.request },
         open: None,
         received: VecDeque::new(),
         attempts: 0,
@@ -147,8 +148,14 @@ struct OpenStream {
 }
 
 impl OpenStream {
-    async fn new(state: &MirrorState, identity: &CallerIdentity, request: &WatchCreateRequest) -> Option<OpenStream> {
-        let opening = open(&state.caller, identity, vec![request.clone()]);
+    async fn new(
+        state: &MirrorState,
+        identity: &CallerIdentity,
+        request: &WatchCreateRequest,
+        is_wide: bool,
+    ) -> Option<OpenStream> {
+        let caller = state.caller.with_wide_window(is_wide);
+        let opening = open(&caller, identity, vec![request.clone()]);
         let (requests, replies) = time::timeout(OPEN_MAX, opening).await.ok()?.ok()?;
         let _counted = state.metrics.private_watch();
         let is_recent = state.caller.upstream().version().is_some_and(always_reports_progress);
@@ -164,6 +171,16 @@ impl OpenStream {
             progress_allowed_at: progress_at,
             _counted,
         })
+    }
+}
+
+/// Returns how many round trips a turn takes at most. A wide window opens after the first one. A narrow one must double
+/// four times before it holds a long turn.
+fn round_trips_of_turn(is_long: bool, is_wide: bool) -> u32 {
+    match (is_long, is_wide) {
+        (false, _) => 1,
+        (true, true) => 2,
+        (true, false) => 5,
     }
 }
 
@@ -201,7 +218,13 @@ impl PrivateWatch {
                 true => None,
                 false => Some(state.catch_ups.next(is_long).await),
             };
-            self.open = OpenStream::new(state, &self.identity, &self.request).await;
+            // A window cannot shrink, so a lasting watch would keep a wide one from others for ever.
+            let is_wide = is_long && !self.is_lasting;
+            let round_trip = state.caller.upstream().round_trip();
+            if let Some(catch_up_permit) = &catch_up_permit {
+                catch_up_permit.record_network_time(round_trip * round_trips_of_turn(is_long, is_wide));
+            }
+            self.open = OpenStream::new(state, &self.identity, &self.request, is_wide).await;
             while self.open.is_some() {
                 let slot = match time::timeout(UNREAD_MAX, sender.reserve()).await {
                     Ok(slot) => slot,
@@ -268,8 +291,9 @@ impl PrivateWatch {
                     // Return the permit first, so that waiting catch-ups get it.
                     drop(catch_up_permit.take());
                     catch_up_permit = state.catch_ups.try_acquire_long();
-                    if catch_up_permit.is_none() {
-                        self.open = None;
+                    match &catch_up_permit {
+                        Some(next) => next.record_network_time(round_trip * round_trips_of_turn(true, is_wide)),
+                        None => self.open = None,
                     }
                 }
             }

@@ -74,6 +74,8 @@ struct TurnUsage {
     bytes: usize,
     /// When the last message was received.
     received: Option<Instant>,
+    /// The part of the turn that was spent in the network.
+    network_time: Duration,
 }
 
 /// Permit to receive past events.
@@ -140,6 +142,11 @@ impl CatchUpPermit {
         CatchUpPermit { bytes: turn.pool.bytes, turn }
     }
 
+    /// Records how long the turn waits for the network. That is no work for the upstream, so it needs no cooldown.
+    pub(crate) fn record_network_time(&self, time: Duration) {
+        self.turn.usage.lock().network_time = time;
+    }
+
     /// Counts received bytes. Returns true if the permit is used up.
     pub(crate) fn is_spent_by(&mut self, bytes: usize) -> bool {
         let mut usage = self.turn.usage.lock();
@@ -171,7 +178,7 @@ impl Drop for Turn {
         {
             // Only the time until the last message was work for the upstream. After that, the turn waited for clients.
             let worked = usage.received.unwrap_or_else(Instant::now) - self.began;
-            let cooldown = (worked * COOLDOWN_FACTOR).min(COOLDOWN_MAX);
+            let cooldown = (worked.saturating_sub(usage.network_time) * COOLDOWN_FACTOR).min(COOLDOWN_MAX);
             runtime.spawn(async move {
                 time::sleep(cooldown).await;
                 drop(permit);
@@ -206,6 +213,19 @@ mod tests {
             catch_ups(2 * SHORT_MAX, SHORT_BYTES).await.as_millis(),
             u128::from(10 * (1 + COOLDOWN_FACTOR) + 10)
         );
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_round_trip_needs_no_cooldown() {
+        let (catch_ups, began) = (CatchUpLimiter::default(), Instant::now());
+        let each = (0..2 * SHORT_MAX).map(|_| async {
+            let mut permit = catch_ups.next(false).await;
+            permit.record_network_time(Duration::from_millis(150));
+            time::sleep(Duration::from_millis(160)).await;
+            permit.is_spent_by(SHORT_BYTES);
+        });
+        join_all(each).await;
+        assert_eq!(began.elapsed().as_millis(), u128::from(160 + 10 * COOLDOWN_FACTOR + 160));
     }
 
     #[tokio::test(start_paused = true)]

@@ -23,7 +23,7 @@ use tonic::{Code, Status};
 
 use super::{receive_window::ReceiveWindow, request_head::outbound, unread_responses::UnreadResponse, upload::Upload};
 use crate::{
-    request::call::{CallFailure, OwnPage, OwnStream},
+    request::call::{CallFailure, OwnStream, WideWindow},
     response,
     upstream::connections::connection::{Connection, StreamPermit},
 };
@@ -148,7 +148,7 @@ pub(crate) async fn exchange(
         Err(download) => {
             let endpoint = &connection.endpoint;
             let mut window = ReceiveWindow::new(endpoint.round_trip.get(), &endpoint.widened, is_client_stream);
-            if let Some(by) = extensions.get().and_then(|OwnPage| window.open_for_page()) {
+            if let Some(by) = extensions.get().and_then(|WideWindow| window.open_wide()) {
                 download.widen_window(by);
             }
             let response = endpoint.unread.add(method.rpc, extensions, download);

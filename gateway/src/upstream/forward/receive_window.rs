@@ -14,8 +14,8 @@ use crate::upstream::config::STREAM_WINDOW;
 /// The speed that a window should allow.
 const BYTES_PER_SECOND: f64 = 100e6;
 const WINDOW_MAX: usize = 8 << 20;
-/// The window that a page of a list needs at most.
-const PAGE_WINDOW: usize = 4 << 20;
+/// The window that a page of a list, or a turn of a long catch-up, needs at most.
+const WIDE_WINDOW: usize = 4 << 20;
 /// The most that the windows at one endpoint may grow together. A window cannot shrink, and a client may become slow.
 const WIDENED_MAX: usize = 32 << 20;
 
@@ -51,10 +51,9 @@ impl ReceiveWindow {
         if self.read >= self.size { self.grow_to(2 * self.size) } else { None }
     }
 
-    /// Makes room for a whole page of a list, because each doubling would take a round trip. Returns by how much the
-    /// window must grow.
-    pub(super) fn open_for_page(&mut self) -> Option<usize> {
-        self.grow_to(PAGE_WINDOW)
+    /// Grows in one step, because each doubling would take a round trip. Returns by how much the window must grow.
+    pub(super) fn open_wide(&mut self) -> Option<usize> {
+        self.grow_to(WIDE_WINDOW)
     }
 
     fn grow_to(&mut self, size: usize) -> Option<usize> {

@@ -8,7 +8,7 @@ use tokio::{
     task::JoinSet,
 };
 
-use super::*;
+use super::{prefixes::on_key, *};
 use crate::etcd::{Etcd, connect};
 
 /// Forwards connections to etcd. Dropping the result breaks them.
@@ -58,5 +58,28 @@ async fn a_delete_that_etcd_omits_after_a_compaction_ends_watchers_and_is_never_
         assert_eq!(setup.metric("forebay_mirror_rebuilds_total", "compacted"), f64::from(is_omitted), "{release}");
         setup.serving().await;
         assert_eq!(setup.get("k").await.count, 0, "etcd {release}");
+    }
+}
+
+#[tokio::test]
+async fn a_quiet_watcher_from_before_the_mirror_gets_progress() {
+    for release in ["3.4", "3.5"] {
+        let Some(mut etcd) = Etcd::start(release).await else { continue };
+        etcd.restart_with("--experimental-watch-progress-notify-interval=200ms").await;
+        let direct = connect(&etcd.url).await.unwrap();
+        for key in ["quiet", "other", "other"] {
+            let put = pb::PutRequest { key: key.into(), ..Default::default() }.encode_to_vec();
+            assert_eq!(call(&direct, request("/etcdserverpb.KV/Put", put)).await.status().0, 0);
+        }
+        let progress_interval = Duration::from_millis(200);
+        let mirror = MirrorConfig { past_revisions: 0, progress_interval, ..MirrorConfig::default() };
+        let config = Config { mirror: Some(mirror), endpoint_sync: None, ..Config::default() };
+        let setup = Setup::in_front_of(&etcd.url, config).await;
+        let mut stream = setup.watch(None).await;
+        stream.create(pb::WatchCreateRequest { start_revision: 2, progress_notify: true, ..on_key("quiet") }).await;
+        assert_eq!(stream.next().await.events.len(), 1, "etcd {release}");
+        let progress = stream.next().await;
+        assert_eq!((progress.header.unwrap().revision, progress.events.len()), (4, 0), "etcd {release}");
+        assert_eq!(setup.metric("forebay_mirror_catch_ups_total", ""), 1.0);
     }
 }

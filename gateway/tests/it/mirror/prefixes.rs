@@ -20,7 +20,7 @@ async fn in_front_of(etcd: &Etcd, mirror: MirrorConfig) -> Setup {
     Setup::in_front_of(&etcd.url, Config { mirror: Some(mirror), ..Config::default() }).await
 }
 
-fn on_key(key: &str) -> pb::WatchCreateRequest {
+pub(super) fn on_key(key: &str) -> pb::WatchCreateRequest {
     pb::WatchCreateRequest { key: key.to_owned().into(), ..Default::default() }
 }
 
