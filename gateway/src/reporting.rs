@@ -52,6 +52,8 @@ pub(crate) struct CallEnd<'a> {
     pub(crate) began: std::time::Instant,
     pub(crate) ended: std::time::Instant,
     pub(crate) code: Code,
+    /// True if the call failed for lack of a member or a leader.
+    pub(crate) is_unserved: bool,
     pub(crate) actual: ActualCost,
     /// The number of keys in the range, if the response states it.
     pub(crate) count: Option<u64>,
@@ -98,7 +100,7 @@ impl Reporter {
 
     /// Reports an admitted call that has ended.
     pub(crate) fn report_call(&self, admitted: &AdmittedRequest, request: &Request<'_>, end: CallEnd<'_>) {
-        let CallEnd { began, ended, code, actual, count, refusal, stream } = end;
+        let CallEnd { began, ended, code, is_unserved, actual, count, refusal, stream } = end;
         let duration = ended.saturating_duration_since(began);
         let sums = RequestSums {
             requests: 1,
@@ -115,16 +117,14 @@ impl Reporter {
             None => {
                 let outcome = match refusal {
                     Some(report) => TrafficOutcome::Refused { by: &report.rule, reason: &report.reason },
-                    None => {
-                        let succeeded = code == Code::Ok;
-                        TrafficOutcome::Answered { succeeded, actual, count }
-                    }
+                    None if is_unserved => TrafficOutcome::Unserved,
+                    None => TrafficOutcome::Answered { succeeded: code == Code::Ok, actual, count },
                 };
                 let served = duration.saturating_sub(admitted.waits.rate_waited());
                 self.recorder.add(&traffic_entry(admitted, request), began, served, outcome);
             }
         }
-        self.tap.publish(|| tap::event(admitted, sums, duration, code, refusal, count));
+        self.tap.publish(|| tap::event(admitted, sums, duration, code, is_unserved, refusal, count));
         if let Some(report) = refusal {
             let client = admitted.client.name(&admitted.policy.policy.identity);
             self.report_refusal(client, admitted.rpc, admitted.key(), report);
@@ -151,7 +151,7 @@ impl Reporter {
         self.count(policy, request, sums, None);
         let report = RefusalReport::from_headers(response.headers());
         let code = grpc::code(response.headers()).unwrap_or(Code::Unknown);
-        self.tap.publish(|| tap::event(admitted, sums, began.elapsed(), code, report.as_ref(), None));
+        self.tap.publish(|| tap::event(admitted, sums, began.elapsed(), code, false, report.as_ref(), None));
         if let Some(report) = report {
             let outcome = TrafficOutcome::Refused { by: &report.rule, reason: &report.reason };
             self.recorder.add(&traffic_entry(admitted, request), began.into_std(), Duration::ZERO, outcome);

@@ -56,6 +56,8 @@ pub enum RecordedOutcome {
         by: u32,
         reason: u32,
     },
+    /// The request failed for lack of a member or a leader, so it used up no rate.
+    Unserved,
     /// The request was answered, successfully or not.
     Answered {
         succeeded: bool,

@@ -513,7 +513,8 @@ function policy() {
     budgets.map(budget => [budget.quota, modes.get(budget.quota) ?? '', budget.prefix, amount(budget, budget.used), amount(budget, budget.hard), budget.resource, meter(budget.used / Math.max(budget.hard, 1), warn.get(budget.quota)), timeToFull(budget)]),
     state.quota ? 'the policy has no quotas' : needsGateway());
   return [
-    card('Quotas', '', (budgets.length > 0 || !unused.length) && quotas, unused.length > 0 && el('p', { class: 'soft' }, `Nothing is counted yet for ${unused.join(', ')}.`)),
+    card('Quotas', '', Boolean(state.quota?.countError) && el('p', { class: 'bad' }, `Rows may be outdated or missing, because the gateway could not count: ${state.quota.countError}`),
+      (budgets.length > 0 || !unused.length) && quotas, unused.length > 0 && el('p', { class: 'soft' }, `Nothing is counted yet for ${unused.join(', ')}.`)),
     card(`Rules of ${state.policy?.name ?? 'the policy'}`, 'w8', state.policy && !state.policy.current ? el('p', { class: 'bad' }, 'The policy file cannot be used; the last good one is in force.') : null,
       table(['RULE', 'MODE', 'LEVEL', 'LET IN', 'REFUSED', 'WOULD REFUSE', ...(adminToken ? [''] : [])], rules.map(rule => [rule.builtIn ? `${rule.name} (built in)` : rule.name, rule.mode, rule.level, rule.admitted, alarming(rule.refused), rule.shadowRefused,
         ...(adminToken ? [rule.builtIn ? '' : el('button', { class: 'link', onclick: () => changeMode(rule) }, rule.mode === 'Enforce' ? 'only count' : 'enforce')] : [])]), needsGateway())),

@@ -20,6 +20,7 @@ use crate::{
 struct Quotas {
     #[serde(default)]
     storing_denied: bool,
+    count_error: Option<String>,
     quotas: Vec<Quota>,
     budgets: Vec<Budget>,
 }
@@ -63,6 +64,12 @@ pub fn quota(args: &[String]) -> Result<ExitCode, Problem> {
             "warning: any quotas under forebay/quotas/ stay in force and are not shown, because the gateway is not \
              logged in as an --upstream-user with the role root\n",
         );
+    }
+    if let Some(error) = &quotas.count_error {
+        let error = error.escape_debug();
+        print_error(&format!(
+            "warning: rows may be outdated or missing, because the gateway could not count: {error}\n"
+        ));
     }
     for Quota { quota, mode, .. } in quotas.quotas.iter().filter(|quota| quota.bytes_uncounted) {
         let effect = if mode == "Shadow" { "counted in Shadow mode" } else { "enforced" };

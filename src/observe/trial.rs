@@ -113,7 +113,9 @@ fn render_changes(comparison: &PolicyComparison, output: OutputFormat) -> String
     match output {
         OutputFormat::Csv => table.csv(),
         _ if comparison.changes.is_empty() => {
-            "no recent client would notice a change\n".to_owned() + &caveats(comparison)
+            // A gateway that has just started knows few requests. One of the first release does not say how many.
+            let basis = (comparison.from_micros > 0).then(|| format!("tried on {}\n", period(comparison)));
+            format!("no recent client would notice a change\n{}{}", basis.unwrap_or_default(), caveats(comparison))
         }
         _ => table.to_string() + &caveats(comparison),
     }
@@ -148,12 +150,8 @@ fn render_refusals(comparison: &PolicyComparison, output: OutputFormat) -> Strin
     if output == OutputFormat::Csv {
         return table.csv();
     }
-    let PolicyComparison { requests, window_seconds, refused_now, refused_then, .. } = comparison;
-    let mut text = format!(
-        "{requests} requests in {} since {} UTC: {refused_now} refused now, {refused_then} with this policy\n",
-        format_duration(*window_seconds),
-        clock(comparison.from_micros)
-    );
+    let PolicyComparison { refused_now, refused_then, .. } = comparison;
+    let mut text = format!("{}: {refused_now} refused now, {refused_then} with this policy\n", period(comparison));
     if comparison.shadow_refused_then > 0 {
         let more = comparison.shadow_refused_then;
         text += &format!("{more} more if its rules and quotas in Shadow mode were enforced\n");
@@ -163,6 +161,11 @@ fn render_refusals(comparison: &PolicyComparison, output: OutputFormat) -> Strin
         text += &format!("\n{table}");
     }
     text
+}
+
+/// Says which requests a policy was tried on.
+fn period(PolicyComparison { requests, window_seconds, from_micros, .. }: &PolicyComparison) -> String {
+    format!("{requests} requests in {} since {} UTC", format_duration(*window_seconds), clock(*from_micros))
 }
 
 /// Formats a duration in whole seconds or minutes.
@@ -201,6 +204,9 @@ mod tests {
             render_changes(&comparison, OutputFormat::Table),
             "no recent client would notice a change\n5 more requests in this period were not recorded\nnote: why\n"
         );
+        let after_restart = PolicyComparison { from_micros: 1, window_seconds: 2.0, ..PolicyComparison::default() };
+        let text = render_changes(&after_restart, OutputFormat::Table);
+        assert!(text.ends_with("\ntried on 0 requests in 2 seconds since 00:00:00 UTC\n"), "{text}");
     }
 
     #[test]

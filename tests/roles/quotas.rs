@@ -190,8 +190,10 @@ fn a_gateway_that_loses_its_permission_leaves_its_quota_to_the_cluster() {
     ctl(dir, &member, "put /a/1 v").unwrap();
     let gateway = gateway(dir, "gateway", &member, "--policy=policy.yaml");
     wait_for_report(dir, &gateway, r#""resource":"bytes""#);
+    wait_for_report(dir, &gateway, r#""countError":null"#);
     enable_auth(dir, &member);
     wait_for_report(dir, &gateway, r#""budgets":[]"#);
+    wait_for_report(dir, &gateway, r#""countError":"etcdserver:"#);
     wait_for_report(dir, &gateway, r#""storingDenied":true"#);
     ctl(dir, &gateway, "--user=alice:secret put /a/2 v").unwrap();
     assert!(ctl(dir, &gateway, "--user=alice:secret put /a/3 v").unwrap_err().contains("quota small exceeded"));

@@ -265,6 +265,7 @@ impl<S: Deref<Target = AdmissionState>> Drop for AdmittedCall<S> {
             began: self.began.into_std(),
             ended: now,
             code: self.code,
+            is_unserved: self.is_unserved,
             actual,
             count: counted.total,
             refusal: self.report.as_ref(),

@@ -125,7 +125,8 @@ fn policy_file(admission: &Admission) -> Value {
 }
 
 async fn quota(State(admission): State<Admission>) -> Response {
-    json(&admission.0.quota_status(admission.usage().await))
+    let (usage, failure) = admission.usage().await;
+    json(&admission.0.quota_status(usage, failure.as_ref().map(tonic::Status::message)))
 }
 
 async fn explain(State(admission): State<Admission>, StrictQuery(query): StrictQuery) -> Response {

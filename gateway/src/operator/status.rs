@@ -106,7 +106,7 @@ impl AdmissionState {
         })
     }
 
-    pub(super) fn quota_status(&self, usage: Vec<BudgetUsage>) -> Value {
+    pub(super) fn quota_status(&self, usage: Vec<BudgetUsage>, count_error: Option<&str>) -> Value {
         let active_policy = self.active_policy.load();
         let in_effect = self.upstream_quotas.in_effect(&active_policy.policy);
         let quotas = in_effect.iter().map(|quota| {
@@ -128,7 +128,8 @@ impl AdmissionState {
             json!({"quota": &*quota, "prefix": prefix, "resource": resource, "used": used, "hard": hard})
         });
         let budgets: Vec<Value> = budgets.collect();
-        json!({"quotas": quotas, "budgets": budgets, "storingDenied": self.upstream_quotas.is_denied()})
+        let storing_denied = self.upstream_quotas.is_denied();
+        json!({"quotas": quotas, "budgets": budgets, "storingDenied": storing_denied, "countError": count_error})
     }
 }
 

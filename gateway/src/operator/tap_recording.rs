@@ -78,6 +78,8 @@ struct Line {
     #[serde(default)]
     code: String,
     refused: Option<RefusedLine>,
+    #[serde(default)]
+    unserved: bool,
     request: Option<Value>,
     /// A tap that is too slow reports how many requests it missed.
     missed: Option<u64>,
@@ -106,7 +108,10 @@ pub fn read_recording(mut lines: impl BufRead) -> Result<Recording, RecordingErr
         let line: Line = serde_json::from_str(&text).map_err(|error| wrong(error.to_string()))?;
         recording.left_out += line.missed.unwrap_or(0);
         let Some(at) = line.at_micros else { continue };
-        (first, last) = (first.min(at), last.max(at.saturating_add(line.took_micros)));
+        let end = at.saturating_add(line.took_micros);
+        // A stream, or the wait for a lock, may have begun days before the tap.
+        let is_open_ended = line.rpc().method().is_open_ended();
+        (first, last) = (first.min(if is_open_ended { end } else { at }), last.max(end));
         match line.add(at, &mut recording, &mut shapes).map_err(wrong)? {
             Some(request) => recording.requests.push(request),
             None => recording.left_out += 1,
@@ -117,12 +122,19 @@ pub fn read_recording(mut lines: impl BufRead) -> Result<Recording, RecordingErr
     }
     recording.began = Duration::from_micros(first);
     recording.duration = Duration::from_micros(last - first);
-    recording.requests.iter_mut().for_each(|request| request.at -= recording.began);
+    for request in &mut recording.requests {
+        request.served = request.served.map(|served| served.saturating_sub(recording.began.saturating_sub(request.at)));
+        request.at = request.at.saturating_sub(recording.began);
+    }
     recording.sort();
     Ok(recording)
 }
 
 impl Line {
+    fn rpc(&self) -> Rpc {
+        self.rpc.parse().unwrap_or(Rpc::Other)
+    }
+
     /// Converts the line to a request, whose time is still counted from the Unix epoch. Returns `None` if the request
     /// was too long for the tap.
     fn add(
@@ -131,7 +143,7 @@ impl Line {
         recording: &mut Recording,
         shapes: &mut HashMap<RequestShape, u32>,
     ) -> Result<Option<RecordedRequest>, String> {
-        let rpc: Rpc = self.rpc.parse().unwrap_or(Rpc::Other);
+        let rpc = self.rpc();
         let mut client = Client::default();
         let name = Some(&self.client).filter(|name| self.attributes.is_empty() && *name != "unknown");
         for attribute in self.attributes.iter().chain(name) {
@@ -164,6 +176,7 @@ impl Line {
             Some(refused) => {
                 RecordedOutcome::Refused { by: recording.name(&refused.by), reason: recording.name(&refused.reason) }
             }
+            None if self.unserved => RecordedOutcome::Unserved,
             None => {
                 let actual = ActualCost {
                     objects: self.objects.saturating_sub(writes),
@@ -254,6 +267,15 @@ mod tests {
         assert_eq!(client.peer, Some("10.0.0.1".parse().expect("an address")));
         let actual = ActualCost { objects: 0, bytes: 9 };
         assert_eq!(put.outcome, RecordedOutcome::Answered { succeeded: true, actual, count: None });
+    }
+
+    #[test]
+    fn an_old_stream_does_not_lengthen_the_recording() {
+        let watch = r#"{"atMicros":0,"rpc":"Watch","tookMicros":1400000}"#;
+        let recording = read_recording(format!("{OLD}{watch}").as_bytes()).expect("a recording");
+        assert_eq!((recording.began.as_millis(), recording.duration.as_millis()), (1000, 1001));
+        let watch = recording.requests.iter().find(|request| recording.shape(request).rpc == Rpc::Watch);
+        assert_eq!(watch.map(|it| (it.at, it.served)), Some((Duration::ZERO, Some(Duration::from_millis(400)))));
     }
 
     #[test]

@@ -35,6 +35,7 @@ pub(crate) fn event(
     sums: RequestSums,
     duration: Duration,
     code: Code,
+    is_unserved: bool,
     refused: Option<&RefusalReport>,
     count: Option<u64>,
 ) -> Value {
@@ -58,6 +59,7 @@ pub(crate) fn event(
         "patienceMicros": micros(admitted.wait_max),
         "seatWaitMicros": micros(admitted.waits.seat_waited()),
         "code": format!("{code:?}"),
+        "unserved": is_unserved,
         "refused": refused.map(|report| json!({
             "by": report.rule,
             "reason": report.reason,

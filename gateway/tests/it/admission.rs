@@ -43,7 +43,7 @@ mod gateway_client;
 mod lists;
 mod namespaces;
 mod operator_api;
-mod predictions;
+pub(crate) mod predictions;
 mod quotas;
 mod refusals;
 mod upstream_quotas;

@@ -10,13 +10,15 @@ use std::{
 };
 
 use forebay_gateway::Config;
+use forebay_policies::recording::RecordedOutcome;
 use forebay_proto::methods::RANGE;
 use futures::future::join_all;
 use h2::Reason;
+use http_body_util::BodyExt as _;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::{
-    admission::policy,
+    admission::{page, policy, predictions::predict},
     client::{PUT, call, echoed_watch, request, within},
     fake::{FakeAction, FakeMember, GoAwayConnector, Setup},
     gateways::remote_gateway,
@@ -447,17 +449,17 @@ async fn calls_that_get_no_seat_after_an_outage_of_a_local_member_may_be_retried
 
 #[tokio::test(start_paused = true)]
 async fn calls_that_fail_for_lack_of_a_leader_or_a_member_use_up_no_rate() {
-    let mut config = Config::default();
-    config.admission.policy = policy(
-        "
+    const SPEC: &str = "
   flowRules:
     - {name: two, matchingPrecedence: 1, priorityLevel: catch-all, mode: Enforce, onLimit: Reject, match: {},
        limits: {requests: 2/h, burst: 2}}
-",
-    );
+";
+    let mut config = Config::default();
+    config.admission.policy = policy(SPEC);
     let setup = Setup::with(1, config).await;
+    let mut tap = page(&setup.gateway, "tap").await;
     let api = setup.gateway.api();
-    let code_of_put = async || call(&api, request(PUT, "p")).await.status().0;
+    let code_of_put = async || call(&api, request(PUT, "\n\x01p")).await.status().0;
     for _ in 0..5 {
         setup.fakes[0].then(FakeAction::Status(UNAVAILABLE, "etcdserver: no leader"));
         assert_eq!(code_of_put().await, UNAVAILABLE);
@@ -471,4 +473,9 @@ async fn calls_that_fail_for_lack_of_a_leader_or_a_member_use_up_no_rate() {
     setup.all_connected().await;
     setup.fakes[0].then(FakeAction::Status(UNAVAILABLE, TIMED_OUT));
     assert_eq!([code_of_put().await, code_of_put().await, code_of_put().await], [UNAVAILABLE, 0, 8]);
+
+    let trial = predict(&setup.gateway, SPEC).await;
+    assert_eq!([&trial["requests"], &trial["refusedNow"], &trial["refusedThen"]], [13, 1, 1], "nor in a trial");
+    let line = tap.frame().await.expect("the tap is open").unwrap().into_data().unwrap();
+    assert_eq!(forebay_gateway::read_recording(&line[..]).unwrap().requests[0].outcome, RecordedOutcome::Unserved);
 }

@@ -176,7 +176,7 @@ impl PolicyComparison {
                     *unpredictable.entry(name(reason)).or_default() += 1;
                     false
                 }
-                RecordedOutcome::Answered { .. } => false,
+                RecordedOutcome::Unserved | RecordedOutcome::Answered { .. } => false,
             };
             if let Some(refusal) = treatment.refusal {
                 refused(refusal.by(policy), refusal.reason(), false, false);

@@ -27,7 +27,7 @@ pub use quotas::ReplayedQuotas;
 
 use crate::{
     Accounts, Charge, ChargeDecision, Cost, ExpectedObjects, Limit, LimitRefusal, Policy, Receipt, Recording, Request,
-    RequestClass, RuleId, SizeEstimates, Work,
+    RequestClass, RuleId, SizeEstimates,
     quota::Resource,
     recording::{RecordedOutcome, RecordedRequest},
 };
@@ -145,7 +145,7 @@ pub fn replay(
         }
         replay.advance(request.at);
         replay.arrive(index);
-        if request.at.is_zero() && recording.shape(request).rpc.work() == Work::Stream {
+        if request.at.is_zero() && recording.shape(request).rpc.method().is_open_ended() {
             replay.start += OLD_STREAM_INTERVAL;
         }
     }
@@ -252,7 +252,8 @@ impl<'r> Replay<'r> {
         let (recorded, request) = self.recorded(arrival.index);
         let shape = self.recording.shape(recorded);
         let receipt = Some(receipt).filter(|receipt| !receipt.is_free());
-        let (refusal, shadow) = self.quotas.write(shape, recorded);
+        let is_unserved = recorded.outcome == RecordedOutcome::Unserved;
+        let (refusal, shadow) = if is_unserved { (None, None) } else { self.quotas.write(shape, recorded) };
         let treatment = &mut self.treatments[arrival.index];
         treatment.shadow = treatment.shadow.or(shadow);
         if refusal.is_some() {
@@ -270,6 +271,7 @@ impl<'r> Replay<'r> {
         let load = match outcome {
             // The response is unknown, so the prediction stands for it.
             RecordedOutcome::Refused { .. } => arrival.cost.load,
+            RecordedOutcome::Unserved => 0,
             RecordedOutcome::Answered { actual, .. } => Cost::settle(&request, actual).load,
         };
         if let Some(served) = served.filter(|_| receipt.is_some() || shape.reveals_sizes) {
@@ -279,9 +281,13 @@ impl<'r> Replay<'r> {
 
     /// Settles a request, and decides again about those that waited for it.
     fn end(&mut self, now: Duration, arrival: Arrival, receipt: Option<Receipt>, load: u64) {
-        self.learn(self.recorded(arrival.index).0);
+        let recorded = self.recorded(arrival.index).0;
+        self.learn(recorded);
         let Some(receipt) = receipt else { return };
-        self.accounts.settle(self.start + now, self.policy, receipt, load);
+        match recorded.outcome {
+            RecordedOutcome::Unserved => self.accounts.withdraw(self.start + now, self.policy, receipt),
+            _ => self.accounts.settle(self.start + now, self.policy, receipt, load),
+        }
         let waiting = self.waiting.get_mut(&arrival.class.rule).map(std::mem::take).unwrap_or_default();
         for arrival in waiting {
             self.decide(now, arrival);

@@ -82,6 +82,18 @@ fn a_rate_refuses_what_exceeds_it_at_the_recorded_times() {
 }
 
 #[test]
+fn requests_during_an_outage_use_up_neither_rates_nor_quotas() {
+    let limited = policy(
+        "  flowRules:\n    - {name: puts, matchingPrecedence: 9, match: {rpcs: [Put]}, \
+         limits: {requests: 1/m, burst: 3}}\n  quotas:\n    - {name: few, prefix: /, hard: {objects: 3}}\n",
+    );
+    let mut traffic = Traffic::default();
+    (0..16).for_each(|number| traffic.put(number * 100, "alice", &format!("/{number}"), 10));
+    traffic.0.requests[..12].iter_mut().for_each(|request| request.outcome = RecordedOutcome::Unserved);
+    assert_eq!(traffic.refusals(&limited, &[]), [enforced("user=alice", "puts requests", 1)]);
+}
+
+#[test]
 fn the_clients_of_a_proxy_that_is_no_longer_trusted_share_one_limit() {
     let trusting = |peer: &str| {
         policy(&format!(

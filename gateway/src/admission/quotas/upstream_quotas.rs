@@ -35,7 +35,8 @@ use crate::{
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// How long the upstream may take to respond.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long the operator waits for the present usage. A member takes longer while one of its peers hangs.
+/// How long the operator waits for the present usage, plus two round trips. A member takes longer while one of its
+/// peers hangs.
 const REFRESH_MAX: Duration = Duration::from_millis(300);
 
 /// The quotas that the upstream has confirmed.
@@ -137,17 +138,19 @@ impl UpstreamQuotas {
     }
 
     /// Asks for the usage now, because an operator who has just seen a refusal must not get the last poll's.
-    pub(super) async fn refresh_usage(&self, gateway_client: &GatewayClient, policy: &Policy) {
+    pub(super) async fn refresh_usage(&self, gateway_client: &GatewayClient, policy: &Policy) -> Result<(), Status> {
         let asked = self.report.load_full();
         if asked.is_declined || asked.quotas.is_empty() && asked.leftover.is_empty() {
-            return;
+            return Ok(());
         }
-        let answered = time::timeout(REFRESH_MAX, send_quotas(gateway_client, policy, Bytes::new())).await;
-        if let Ok(Ok(response @ HoldResponse { held: true, .. })) = answered {
+        let limit = REFRESH_MAX + 2 * gateway_client.upstream().round_trip();
+        let answered = time::timeout(limit, send_quotas(gateway_client, policy, Bytes::new())).await;
+        if let response @ HoldResponse { held: true, .. } = answered.map_err(|_| Error::Timeout)?? {
             let usage = usage_of(&quotas_from_json(&response.quotas).unwrap_or_default(), &response);
             // A poll that has ended meanwhile may have confirmed other quotas, so its report stays.
             self.report.compare_and_swap(&asked, Arc::new(QuotaReport { usage, ..QuotaReport::clone(&asked) }));
         }
+        Ok(())
     }
 }
 

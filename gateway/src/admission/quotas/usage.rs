@@ -12,7 +12,7 @@ use bytes::Bytes;
 use forebay_keyspace::Snapshot;
 use forebay_policies::{Mode, Policy, Quota, prefix};
 use forebay_proto::{
-    KeyRange,
+    Error, KeyRange,
     etcdserverpb::{RangeRequest, RangeResponse},
     key_after,
     methods::RANGE,
@@ -100,19 +100,22 @@ impl Admission {
     }
 
     /// The usage of every budget in the active policy. A budget that could not be counted in time shows its last known
-    /// count.
-    pub(crate) async fn usage(&self) -> Vec<BudgetUsage> {
+    /// count, if it has one. The second value then says why.
+    pub(crate) async fn usage(&self) -> (Vec<BudgetUsage>, Option<Status>) {
         let shared = &self.0;
         let active_policy = shared.active_policy.load_full();
+        let mut failure = None;
         if let Some(gateway_client) = shared.gateway_client.get() {
             let own = active_policy.policy.quotas.iter().filter(|quota| !shared.upstream_quotas.holds(quota));
-            // If the gateway may not read a quota's keys, the last known count is shown.
             let counts = own.map(|quota| shared.count_objects(gateway_client, quota));
             let refresh = shared.upstream_quotas.refresh_usage(gateway_client, &active_policy.policy);
-            let _ = time::timeout(COUNT_MAX, join(join_all(counts), refresh)).await;
+            failure = match time::timeout(COUNT_MAX, join(join_all(counts), refresh)).await {
+                Ok((counts, refresh)) => counts.into_iter().chain([refresh]).find_map(Result::err),
+                Err(_) => Some(Error::Timeout.into()),
+            };
         }
         shared.count_bytes();
-        shared.known_usage(&active_policy.policy)
+        (shared.known_usage(&active_policy.policy), failure)
     }
 }
 

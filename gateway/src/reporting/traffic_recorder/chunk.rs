@@ -48,6 +48,7 @@ pub(crate) struct TrafficEntry<'a> {
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum TrafficOutcome<'a> {
     Refused { by: &'a str, reason: &'a str },
+    Unserved,
     Answered { succeeded: bool, actual: ActualCost, count: Option<u64> },
 }
 
@@ -77,6 +78,7 @@ const REFUSED: u8 = 0;
 const FAILED: u8 = 1;
 const SUCCEEDED: u8 = 2;
 const COUNTED: u8 = 3;
+const UNSERVED: u8 = 4;
 
 impl Chunk {
     /// The memory that the chunk uses, and the additional memory for reading long lists of keys.
@@ -108,6 +110,7 @@ impl Chunk {
     ) {
         let kind = match outcome {
             TrafficOutcome::Refused { .. } => REFUSED,
+            TrafficOutcome::Unserved => UNSERVED,
             TrafficOutcome::Answered { succeeded: false, .. } => FAILED,
             TrafficOutcome::Answered { count: None, .. } => SUCCEEDED,
             TrafficOutcome::Answered { count: Some(_), .. } => COUNTED,
@@ -127,6 +130,7 @@ impl Chunk {
                 let names = [by, reason].map(|name| self.name(name));
                 names.into_iter().for_each(|name| self.number(name));
             }
+            TrafficOutcome::Unserved => {}
             TrafficOutcome::Answered { succeeded, actual, count } => {
                 self.number(actual.objects);
                 self.number(actual.bytes);
@@ -239,12 +243,15 @@ impl Chunk {
             let RequestShape { rpc, puts, .. } = &recording.shapes[shape as usize];
             let value_bytes: SmallVec<[u32; 1]> = puts.iter().map(|_| events.number() as u32).collect();
             let (at, served) = (Duration::from_micros(time), Duration::from_micros(events.number()));
-            let (first, second) = (events.number(), events.number());
             let outcome = match kind {
-                REFUSED => RecordedOutcome::Refused { by: names[first as usize], reason: names[second as usize] },
+                REFUSED => RecordedOutcome::Refused {
+                    by: names[events.number() as usize],
+                    reason: names[events.number() as usize],
+                },
+                UNSERVED => RecordedOutcome::Unserved,
                 _ => RecordedOutcome::Answered {
                     succeeded: kind != FAILED,
-                    actual: ActualCost { objects: first, bytes: second },
+                    actual: ActualCost { objects: events.number(), bytes: events.number() },
                     count: (kind == COUNTED).then(|| events.number()),
                 },
             };

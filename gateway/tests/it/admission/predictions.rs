@@ -52,7 +52,7 @@ const STRICT: &str = "
 ";
 
 /// Sends a POST to the operator's API.
-async fn predict(gateway: &Gateway, spec: &str) -> Value {
+pub(crate) async fn predict(gateway: &Gateway, spec: &str) -> Value {
     let text = format!("apiVersion: forebay.dev/v1alpha1\nkind: TrafficPolicy\nspec:\n{spec}");
     let request = http::Request::post("/forebay/v1/policy/try").header("host", "127.0.0.1:2379");
     let request = from("127.0.0.1", request.body(Body::full(text)).unwrap());
