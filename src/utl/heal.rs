@@ -6,7 +6,7 @@ use anyhow::{Context as _, ensure};
 use forebay_proto::{
     Error, MEMBER_URLS_KEY,
     etcdserverpb::{
-        AlarmRequest, AlarmType, Member, MemberAddRequest, MemberListRequest, MemberRemoveRequest,
+        AlarmRequest, AlarmType, Member, MemberAddRequest, MemberListRequest, MemberRemoveRequest, ResponseHeader,
         alarm_request::AlarmAction, cluster_client::ClusterClient, maintenance_client::MaintenanceClient,
     },
 };
@@ -91,6 +91,11 @@ pub(super) fn run(args: &[String], out: Out<'_>) -> CommandResult {
         wal_dir: (!settings.wal_dir.is_empty()).then(|| PathBuf::from(&settings.wal_dir)),
     }
     .with_linked_log();
+    if let Some(inner) = files.data_dir_below().filter(|_| !settings.force) {
+        let problem =
+            Problem::new(format!("{} has no directory `member`, but {} has", settings.data_dir, inner.display()));
+        return Err(Failure::Failed(problem.hint("check --data-dir, or use --force to create the member here")));
+    }
     files.check_member_dir()?;
     files.check_wal_dir()?;
     match files.damage(settings.timeout.to_std())? {
@@ -182,7 +187,7 @@ async fn replace(
     };
     let (session, listed) = settings.live.first(list).await?;
     let mut cluster = ClusterClient::new(session.channel.clone());
-    let cluster_id = listed.header.unwrap_or_default().cluster_id;
+    let ResponseHeader { cluster_id, member_id: answered_by, .. } = listed.header.unwrap_or_default();
     if let Some(logged) = logged {
         ensure!(
             logged.cluster_id == cluster_id,
@@ -194,14 +199,8 @@ async fn replace(
     }
     let add = match listed.members.iter().find(|member| member.id == old) {
         Some(member) => {
-            for url in &member.client_ur_ls {
-                let port = settings.live.probe(url, old).await;
-                ensure!(port != PortState::Serving, "member {old:x} is still running: it answers at {url}");
-                ensure!(
-                    port == PortState::Closed || settings.force,
-                    "member {old:x} may still be running: {url} accepts connections. If that is a proxy, add --force"
-                );
-            }
+            ensure!(answered_by != old, "member {old:x} is still running: it answers through --endpoints");
+            check_stopped(settings, member, logged.is_some()).await?;
             let add = MemberAddRequest { peer_ur_ls: member.peer_ur_ls.clone(), is_learner: member.is_learner };
             writeln!(out, "replacing member {old:x}; if this is interrupted, {}", how_to_resume(old, &add))?;
             out.flush()?;
@@ -248,6 +247,23 @@ async fn replace(
     let added = added.with_context(|| format!("member add; {}", how_to_resume(old, &add)))?;
     let member_id = added.into_inner().member.context("the response contains no member")?.id;
     Ok((Identity { member_id, cluster_id }, add))
+}
+
+/// Fails if the member seems to run. `has_log` says that the locked directory has its log, which shows that it does
+/// not. Otherwise its peer URLs are tried too, because its client URLs may be closed to this machine.
+async fn check_stopped(settings: &HealSettings, member: &Member, has_log: bool) -> anyhow::Result<()> {
+    let id = member.id;
+    let may_run =
+        |url| format!("member {id:x} may still be running: {url} accepts connections. If that is a proxy, add --force");
+    for url in &member.client_ur_ls {
+        let port = settings.live.probe(url, id).await;
+        ensure!(port != PortState::Serving, "member {id:x} is still running: it answers at {url}");
+        ensure!(port == PortState::Closed || settings.force, may_run(url));
+    }
+    for url in member.peer_ur_ls.iter().filter(|_| !has_log && !settings.force) {
+        ensure!(!live::accepts_connections(url).await, may_run(url));
+    }
+    Ok(())
 }
 
 fn how_to_resume(old: u64, add: &MemberAddRequest) -> String {

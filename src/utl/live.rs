@@ -212,6 +212,15 @@ impl ConnectionSettings {
     }
 }
 
+/// Returns true if something listens at a peer URL. A connection without TLS shows that, and needs no certificate.
+pub async fn accepts_connections(url: &str) -> bool {
+    // `https` becomes `http`, and `unixs` becomes `unix`.
+    let addresses = Address::list(&url.replacen("s://", "://", 1));
+    let Ok([address]) = addresses.as_deref() else { return false };
+    let opening = async { PlainConnector.open(address, PlainConnector.resolve(address).await?).await };
+    matches!(tokio::time::timeout(PROBE_MAX, opening).await, Ok(Ok(_)))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -230,6 +239,12 @@ mod tests {
         for flag in ["--cacert=ca.crt", "--cert=client.crt", "--key=client.key", "--insecure-skip-tls-verify"] {
             assert_eq!(schemes(flag), ["https", "http", "https"], "{flag}");
         }
+    }
+
+    #[tokio::test]
+    async fn a_peer_port_with_tls_is_found_without_a_certificate() {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+        assert!(accepts_connections(&format!("https://{}", listener.local_addr().expect("an address"))).await);
     }
 
     #[test]

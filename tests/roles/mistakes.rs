@@ -13,7 +13,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use crate::role::{Role, forebay, free_port, program};
 
 /// Starts three members with the data directories `m0` to `m2`. Returns them and their peer ports.
-fn cluster(dir: &Path) -> (Vec<Role>, [u16; 3]) {
+fn cluster(dir: &Path, flags: &[String]) -> (Vec<Role>, [u16; 3]) {
     let ports = [(); 3].map(|()| free_port());
     let url = |member: usize| format!("http://127.0.0.1:{}", ports[member]);
     let spawn = |member: usize| {
@@ -24,7 +24,7 @@ fn cluster(dir: &Path) -> (Vec<Role>, [u16; 3]) {
             format!("--initial-advertise-peer-urls={}", url(member)),
             format!("--initial-cluster=m0={},m1={},m2={}", url(0), url(1), url(2)),
         ];
-        Role::spawn(dir, &format!("m{member}"), "server", "http", &args)
+        Role::spawn(dir, &format!("m{member}"), "server", "http", &[&args, flags].concat())
     };
     let mut members: Vec<Role> = (0..3).map(spawn).collect();
     members.iter_mut().for_each(Role::ready);
@@ -35,7 +35,7 @@ fn cluster(dir: &Path) -> (Vec<Role>, [u16; 3]) {
 fn wrong_ports_and_directories_are_named_and_a_member_heals_through_a_gateway() {
     let dir = tempfile::tempdir().unwrap();
     let run = |words: &str| forebay(dir.path(), words);
-    let (mut members, [peer_port, _, own_peer_port]) = cluster(dir.path());
+    let (mut members, [peer_port, _, own_peer_port]) = cluster(dir.path(), &[]);
     let gateway = Role::start_plain(dir.path(), "gateway", &[format!("--endpoints=127.0.0.1:{}", members[0].port)]);
     let (peer, gateway_url) = (format!("127.0.0.1:{peer_port}"), format!("127.0.0.1:{}", gateway.port));
     drop(members.pop());
@@ -44,6 +44,7 @@ fn wrong_ports_and_directories_are_named_and_a_member_heals_through_a_gateway() 
         (format!("utl heal --force --data-dir=m2 --endpoints={peer}"), "not a peer port"),
         (format!("utl snapshot save backup --endpoints={peer}"), "not a peer port"),
         (format!("utl heal --data-dir=m2/member --member=1 --endpoints={gateway_url}"), "the directory above it"),
+        (format!("utl heal --data-dir=. --member=1 --endpoints={gateway_url}"), "but ./m0 has"),
         (
             format!(
                 "server --data-dir=m2/member --listen-peer-urls=http://127.0.0.1:{own_peer_port} {}",
@@ -61,6 +62,32 @@ fn wrong_ports_and_directories_are_named_and_a_member_heals_through_a_gateway() 
     let healed = run(&format!("utl heal --force --data-dir=m2 --endpoints={peer},{gateway_url}")).unwrap();
     let how_to_resume = format!("--initial-advertise-peer-urls=http://127.0.0.1:{own_peer_port}\n");
     assert!(healed.contains(&how_to_resume) && healed.contains("now belongs to member"), "{healed}");
+}
+
+#[test]
+fn a_running_member_is_not_healed_although_its_client_url_is_closed() {
+    let dir = tempfile::tempdir().unwrap();
+    let run = |words: &str| forebay(dir.path(), words);
+    let (members, _) = cluster(dir.path(), &[format!("--advertise-client-urls=http://127.0.0.1:{}", free_port())]);
+    let at = |member: usize| format!("--endpoints=127.0.0.1:{}", members[member].port);
+    let list = run(&format!("ctl {} member list", at(0))).unwrap();
+    let (id, _) = list.lines().find(|line| line.contains(" m0,")).unwrap().split_once(',').unwrap();
+    fs::create_dir(dir.path().join("empty")).unwrap();
+    for (member, reason) in [(0, "it answers through --endpoints"), (1, "accepts connections")] {
+        let refusal = run(&format!("utl heal --data-dir=empty --member={id} {}", at(member))).unwrap_err();
+        assert!(refusal.contains(reason), "{refusal}");
+    }
+}
+
+#[test]
+fn the_doctor_finds_the_voters_behind_a_gateway_with_one_endpoint() {
+    let dir = tempfile::tempdir().unwrap();
+    let (members, _) = cluster(dir.path(), &[]);
+    let gateway = Role::start_plain(dir.path(), "gateway", &[format!("--endpoints=127.0.0.1:{}", members[0].port)]);
+    let endpoint = format!("--endpoints=127.0.0.1:{}", gateway.port);
+    let report =
+        String::from_utf8(Command::new(program()).args(["doctor", &endpoint]).output().unwrap().stdout).unwrap();
+    assert!(report.contains("3 voters tolerate") && !report.contains("voters answered"), "{report}");
 }
 
 fn client_flags() -> String {

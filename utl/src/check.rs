@@ -88,7 +88,15 @@ pub fn must_be_whole(path: &Path, wal_dir: Option<&Path>, wait: Duration) -> Res
 }
 
 fn digest(path: &Path) -> Result<String> {
-    let (len, Some(expected)) = files::digest(path)? else {
+    let (len, expected) = files::digest(path)?;
+    // A shorter file is no db file at all, which the check of the pages reports.
+    if len > files::DB_SIZE_UNIT && len % files::DB_SIZE_UNIT != 0 {
+        return Err(Error::refused_with(
+            format!("{}: no db file or snapshot has {len} bytes", path.display()),
+            "the file was cut off or changed: use another copy of it, or an older snapshot",
+        ));
+    }
+    let Some(expected) = expected else {
         return Ok("none: a file of a data directory, not a saved snapshot".to_owned());
     };
     let file = std::fs::File::open(path).context("open", path)?;

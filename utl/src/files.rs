@@ -124,10 +124,13 @@ fn while_locked<T, E>(
     }
 }
 
-/// Returns true if a file of this length is a db file followed by a digest. The size of a db file is a multiple of 512.
+/// The size of a db file is a multiple of this.
+pub(crate) const DB_SIZE_UNIT: u64 = 512;
+
+/// Returns true if a file of this length is a db file followed by a digest.
 #[must_use]
 pub fn has_digest(len: u64) -> bool {
-    len % 512 == DIGEST as u64
+    len % DB_SIZE_UNIT == DIGEST as u64
 }
 
 /// Reads the digest at the end of a saved snapshot. Also returns the length of the db file before it.

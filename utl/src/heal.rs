@@ -81,6 +81,17 @@ impl Files {
         unseen.into_iter().next().map_or_else(|| Ok(damage.into_iter().next()), Err)
     }
 
+    /// Returns a data directory directly below this one, if this one has no member. Debian's package of etcd, for
+    /// example, keeps its data in `/var/lib/etcd/default`.
+    #[must_use]
+    pub fn data_dir_below(&self) -> Option<PathBuf> {
+        let has_member = |dir: &PathBuf| dir.join("member").exists();
+        if has_member(&self.data_dir) || self.is_unfinished() {
+            return None;
+        }
+        fs::read_dir(&self.data_dir).ok()?.flatten().map(|entry| entry.path()).filter(has_member).min()
+    }
+
     /// Reads the IDs of the member from its log. Returns `None` if no segment's metadata can be read.
     #[must_use]
     pub fn identity(&self) -> Option<Identity> {

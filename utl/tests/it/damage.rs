@@ -40,6 +40,15 @@ fn with(more: &[Value]) -> (&'static str, String) {
 }
 
 #[test]
+fn a_snapshot_that_is_cut_off_in_its_digest_is_reported() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = snapshot(dir.path(), &[]);
+    let bytes = fs::read(&path).unwrap();
+    fs::write(&path, &bytes[..bytes.len() - 1]).unwrap();
+    assert_eq!(one_wrong(&path).0, "digest");
+}
+
+#[test]
 fn an_impossible_history_is_reported() {
     let (what, text) = with(&[version("history", 2, 400, 7)]);
     assert_eq!(what, "keys");
