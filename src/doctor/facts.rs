@@ -112,6 +112,17 @@ impl Endpoint {
         self.peer_ids("Remote", false)
     }
 
+    /// Returns the ID of a member that this member knows and does not reach. One that was down before this member
+    /// started is not among the [`Endpoint::unreached_peers`].
+    pub(super) fn unseen_peer(&self) -> Option<u64> {
+        let reached = self.peer_ids("Remote", true);
+        let known = self.page.as_ref()?.samples("etcd_network_known_peers");
+        let others = known.filter(|(labels, is_known)| *is_known > 0.0 && labels.get("Remote") != labels.get("Local"));
+        others
+            .filter_map(|(labels, _)| u64::from_str_radix(&labels.get("Remote"), 16).ok())
+            .find(|id| !reached.contains(id))
+    }
+
     /// IDs of this member and of the members that it reaches. Empty if its metrics do not say: a gateway has no peers,
     /// and metrics may be unavailable.
     pub(super) fn reached_members(&self) -> Vec<u64> {
@@ -182,26 +193,29 @@ pub(super) struct Backup {
 /// Queries every endpoint, and then the other voters and the members behind gateways.
 pub(super) async fn ask(targets: &[Target], find: impl Fn(&str) -> Option<Target>, user: &str) -> Vec<Endpoint> {
     let mut endpoints = ask_all(targets, user).await;
-    let mut behind = upstream_urls(&endpoints);
-    let answered = |id: u64| endpoints.iter().flat_map(|endpoint| &endpoint.status).any(|own| own.member_id == id);
-    let voters: Vec<(u64, String)> = (endpoints.iter().filter(|endpoint| endpoint.upstream().is_empty()))
-        .flat_map(|endpoint| &endpoint.voter_urls)
-        .filter(|(id, url)| !answered(*id) && !behind.contains(url))
-        .cloned()
-        .collect();
-    behind.extend(voters.iter().map(|(_, url)| url.clone()));
     let same = |a: &str, b: &str| a.trim_end_matches('/') == b.trim_end_matches('/');
-    // A URL such as localhost may lead to another member from here.
-    let is_expected = |url: &str, found: u64| voters.iter().all(|(id, listed)| !same(listed, url) || *id == found);
-    while !behind.is_empty() {
-        let new = behind.iter().filter(|url| endpoints.iter().all(|endpoint| !same(&endpoint.url, url)));
-        let mut others = ask_members(new.filter_map(|url| find(url)).collect()).await;
+    let mut asked: Vec<String> = endpoints.iter().map(|endpoint| endpoint.url.clone()).collect();
+    // An endpoint of a gateway may be another gateway, or a member that names further voters.
+    loop {
+        let behind = upstream_urls(&endpoints);
+        let answered = |id: u64| endpoints.iter().flat_map(|endpoint| &endpoint.status).any(|own| own.member_id == id);
+        let voters: Vec<(u64, String)> = (endpoints.iter().filter(|endpoint| endpoint.upstream().is_empty()))
+            .flat_map(|endpoint| &endpoint.voter_urls)
+            .filter(|(id, url)| !answered(*id) && !behind.contains(url))
+            .cloned()
+            .collect();
+        let mut new: BTreeSet<String> = voters.iter().map(|(_, url)| url.clone()).chain(behind).collect();
+        new.retain(|url| asked.iter().all(|earlier| !same(earlier, url)));
+        if new.is_empty() {
+            return endpoints;
+        }
+        let mut others = ask_members(new.iter().filter_map(|url| find(url)).collect()).await;
+        // A URL such as localhost may lead to another member from here.
+        let is_expected = |url: &str, found: u64| voters.iter().all(|(id, listed)| !same(listed, url) || *id == found);
         others.retain(|other| other.status.as_ref().is_some_and(|status| is_expected(&other.url, status.member_id)));
-        // An endpoint of a gateway may be another gateway.
-        behind = upstream_urls(&others);
+        asked.extend(new.into_iter().chain(others.iter().map(|other| other.url.clone())));
         endpoints.append(&mut others);
     }
-    endpoints
 }
 
 fn upstream_urls(endpoints: &[Endpoint]) -> BTreeSet<String> {
@@ -405,8 +419,10 @@ pub(super) fn machine(targets: &[Target]) -> Option<Machine> {
 
 /// The endings of files that backup jobs leave beside their backups. A backup may be compressed or encrypted, and
 /// may be readable only by root, so its content does not tell.
-const NO_BACKUPS: [&str; 13] =
-    ["part", "tmp", "lock", "pid", "log", "err", "out", "txt", "json", "sh", "md5", "sha256", "sum"];
+const NO_BACKUPS: [&str; 17] = [
+    "part", "tmp", "lock", "pid", "log", "err", "out", "txt", "md", "json", "yaml", "yml", "conf", "sh", "md5",
+    "sha256", "sum",
+];
 
 /// The smallest size of a backup. An empty snapshot has 20 KiB, and several hundred bytes when it is compressed.
 const BACKUP_BYTES_MIN: u64 = 256;

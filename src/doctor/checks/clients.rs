@@ -149,16 +149,19 @@ fn as_operator(facts: &Facts) -> Option<String> {
     Some(format!("{token} {}", facts.access.doctor(&endpoint.url)))
 }
 
-/// Checks the load of clients: requests × objects × size.
+/// Checks the load of clients: requests × objects × size. Reports the first gateway with the worst result.
 pub(super) fn load(facts: &Facts) -> Finding {
-    let Some((endpoint, top)) = facts.endpoints.iter().find_map(|endpoint| Some((endpoint, endpoint.top.as_ref()?)))
-    else {
+    let findings = facts.endpoints.iter().filter_map(|endpoint| Some(load_at(facts, endpoint, endpoint.top.as_ref()?)));
+    findings.rev().max_by_key(|finding| finding.verdict).unwrap_or_else(|| {
         if let Some(next) = as_operator(facts) {
             return skip("load", "the gateway shows its clients' load only to the operator", next);
         }
         let next = facts.access.gateway(&all(facts));
-        return skip("load", "members do not report load by client; a local gateway does", next);
-    };
+        skip("load", "members do not report load by client; a local gateway does", next)
+    })
+}
+
+fn load_at(facts: &Facts, endpoint: &Endpoint, top: &serde_json::Value) -> Finding {
     let rows = top["rows"].as_array().into_iter().flatten();
     let heaviest = rows.max_by(|a, b| {
         a["loadBytesPerSecond"].as_f64().unwrap_or(0.0).total_cmp(&b["loadBytesPerSecond"].as_f64().unwrap_or(0.0))

@@ -181,7 +181,7 @@ fn quorum(facts: &Facts) -> Option<Finding> {
     let next = ctl(facts, "member list -w table");
     let Some(voters) = listed.or(behind) else {
         let unreached = |endpoint: &Endpoint| {
-            let id = *endpoint.unreached_peers().first()?;
+            let id = endpoint.unreached_peers().first().copied().or_else(|| endpoint.unseen_peer())?;
             Some(format!("{} does not reach member {id:x}, which is down or was removed", endpoint.url))
         };
         let mut refusals = facts.endpoints.iter().filter_map(|endpoint| endpoint.refused.as_deref()).peekable();

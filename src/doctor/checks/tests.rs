@@ -303,6 +303,21 @@ fn a_learner_is_named_and_one_that_is_down_is_a_warning() {
 }
 
 #[test]
+fn without_a_member_list_a_known_peer_that_was_never_reached_is_a_warning() {
+    let with_known = |known: u8| {
+        verdict("members", |facts| {
+            let series =
+                |name, id, value| format!("etcd_network_{name}_peers{{Local=\"1\",Remote=\"{id}\"}} {value}\n");
+            let page =
+                [series("known", 1, 1), series("known", 2, 1), series("active", 2, 1), series("known", 3, known)];
+            let page = Some(MetricsPage::parse(&page.concat()));
+            facts.endpoints = vec![Endpoint { members: Vec::new(), page, ..facts.endpoints.remove(0) }];
+        })
+    };
+    assert_eq!([1, 0].map(with_known), [CheckStatus::Warn, CheckStatus::Skip], "0 is a removed member");
+}
+
+#[test]
 fn a_member_that_was_down_before_the_others_started_is_down() {
     let seen_by_m1 = |active: &[u64], leader: u64| {
         found("members", |facts| {
@@ -521,6 +536,10 @@ fn a_client_that_is_refused_or_heavy_is_named() {
     );
     assert_eq!(verdict("load", |facts| facts.endpoints[0].top = Some(top(0, 1e9))), CheckStatus::Warn);
     assert_eq!(verdict("load", |facts| facts.endpoints[0].top = Some(top(0, 1.0))), CheckStatus::Pass);
+    let second_refuses = found("load", |facts| {
+        (facts.endpoints[0].top, facts.endpoints[1].top) = (Some(top(0, 1.0)), Some(top(50, 1.0)));
+    });
+    assert!(second_refuses.next.as_ref().is_some_and(|next| next.contains("10.0.0.2")), "{second_refuses:?}");
 }
 
 #[test]
