@@ -194,7 +194,7 @@ pub(super) struct Backup {
 pub(super) async fn ask(targets: &[Target], find: impl Fn(&str) -> Option<Target>, user: &str) -> Vec<Endpoint> {
     let mut endpoints = ask_all(targets, user).await;
     let same = |a: &str, b: &str| a.trim_end_matches('/') == b.trim_end_matches('/');
-    let mut asked: Vec<String> = endpoints.iter().map(|endpoint| endpoint.url.clone()).collect();
+    let mut tried: Vec<String> = Vec::new();
     // An endpoint of a gateway may be another gateway, or a member that names further voters.
     loop {
         let behind = upstream_urls(&endpoints);
@@ -205,7 +205,8 @@ pub(super) async fn ask(targets: &[Target], find: impl Fn(&str) -> Option<Target
             .cloned()
             .collect();
         let mut new: BTreeSet<String> = voters.iter().map(|(_, url)| url.clone()).chain(behind).collect();
-        new.retain(|url| asked.iter().all(|earlier| !same(earlier, url)));
+        let earlier = || endpoints.iter().map(|endpoint| &endpoint.url).chain(&tried);
+        new.retain(|url| earlier().all(|earlier| !same(earlier, url)));
         if new.is_empty() {
             return endpoints;
         }
@@ -213,7 +214,7 @@ pub(super) async fn ask(targets: &[Target], find: impl Fn(&str) -> Option<Target
         // A URL such as localhost may lead to another member from here.
         let is_expected = |url: &str, found: u64| voters.iter().all(|(id, listed)| !same(listed, url) || *id == found);
         others.retain(|other| other.status.as_ref().is_some_and(|status| is_expected(&other.url, status.member_id)));
-        asked.extend(new.into_iter().chain(others.iter().map(|other| other.url.clone())));
+        tried.extend(new);
         endpoints.append(&mut others);
     }
 }

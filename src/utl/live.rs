@@ -5,7 +5,7 @@ use std::{path::Path, sync::Arc, time::Duration};
 use anyhow::{Context as _, ensure};
 use forebay_ctl::snapshot::{self, SavedSnapshot};
 use forebay_edge::tls::KeyPair;
-use forebay_gateway::upstream::{Address, Connector, PlainConnector, TlsConnector};
+use forebay_gateway::upstream::{self, Address, Connector, PlainConnector, TlsConnector};
 use forebay_proto::etcdserverpb::{
     AuthenticateRequest, SnapshotRequest, StatusRequest, auth_client::AuthClient, maintenance_client::MaintenanceClient,
 };
@@ -217,7 +217,7 @@ pub async fn accepts_connections(url: &str) -> bool {
     // `https` becomes `http`, and `unixs` becomes `unix`.
     let addresses = Address::list(&url.replacen("s://", "://", 1));
     let Ok([address]) = addresses.as_deref() else { return false };
-    let opening = async { PlainConnector.open(address, PlainConnector.resolve(address).await?).await };
+    let opening = upstream::connect(Arc::new(PlainConnector), address.clone());
     matches!(tokio::time::timeout(PROBE_MAX, opening).await, Ok(Ok(_)))
 }
 

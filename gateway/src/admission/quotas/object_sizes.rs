@@ -52,11 +52,10 @@ impl<S: Handler> QuotaLayer<S> {
             }
             let until = decision_deadline(quota.mode, now, upstream.deadline, self.upstream.round_trip());
             let is_allowed = (quota.allow_updates || is_termination)
-                && match quota.mode {
-                    Mode::Enforce => in_time(quota, until, upstream.stored_size(key)).await? >= bytes,
-                    Mode::Shadow => {
-                        in_time(quota, until, upstream.stored_size(key)).await.is_ok_and(|stored| stored >= bytes)
-                    }
+                && match in_time(quota, until, upstream.stored_size(key)).await {
+                    Ok(stored) => stored >= bytes,
+                    Err(_) if quota.mode == Mode::Shadow => false,
+                    Err(answer) => return Err(answer),
                 };
             if !is_allowed {
                 self.exceeded(quota, &quota.exceeded(Resource::ObjectBytes, &quota.prefix, 0, bytes_max, bytes))
