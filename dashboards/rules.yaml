@@ -60,7 +60,9 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: A certificate expires soon, or has expired.
-          description: '{{ $labels.instance }}: the certificate in {{ $labels.file }} has {{ $value | humanizeDuration }} left.'
+          description: >-
+            {{ $labels.instance }}: the certificate in {{ $labels.file }} has
+            {{ if gt $value 0.0 }}{{ $value | humanizeDuration }} left{{ else }}expired{{ end }}.
           runbook_url: https://github.com/forebay/forebay/blob/main/dashboards/RUNBOOKS.md#forebaycertificateexpires
 
   - name: forebay-gateway

@@ -426,6 +426,14 @@ tests:
               summary: A certificate expires soon, or has expired.
               description: 'm1: the certificate in /hour.pem has 5m 0s left.'
               runbook_url: https://github.com/forebay/forebay/blob/main/dashboards/RUNBOOKS.md#forebaycertificateexpires
+      - eval_time: 62m
+        alertname: ForebayCertificateExpires
+        exp_alerts:
+          - exp_labels: {instance: m1, job: forebay, file: /hour.pem, severity: warning}
+            exp_annotations:
+              summary: A certificate expires soon, or has expired.
+              description: 'm1: the certificate in /hour.pem has expired.'
+              runbook_url: https://github.com/forebay/forebay/blob/main/dashboards/RUNBOOKS.md#forebaycertificateexpires
   # A quota in Shadow mode refuses nothing, and attempts to reach the upstream list nothing.
   - interval: 1m
     input_series:
