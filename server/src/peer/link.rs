@@ -19,7 +19,7 @@ use http_body_util::StreamBody;
 use parking_lot::Mutex;
 use prost::Message as _;
 use tokio::{
-    sync::mpsc,
+    sync::{mpsc, watch},
     task::{AbortHandle, JoinSet},
 };
 use tokio_stream::wrappers::ReceiverStream;
@@ -50,7 +50,7 @@ const SNAPSHOT_WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 pub(super) struct Link {
     pub(super) id: u64,
     pub(super) network: Arc<Network>,
-    urls: Mutex<Vec<String>>,
+    urls: watch::Sender<Vec<String>>,
     /// The index of the URL in use. If a URL does not respond, the next one is used.
     picked: AtomicUsize,
     msgapp: StreamSlot,
@@ -74,7 +74,7 @@ impl Link {
         let link = Arc::new(Link {
             id,
             network: network.clone(),
-            urls: Mutex::new(urls),
+            urls: watch::Sender::new(urls),
             picked: AtomicUsize::new(0),
             msgapp: StreamSlot::default(),
             message: StreamSlot::default(),
@@ -117,21 +117,24 @@ impl Link {
     }
 
     pub(super) fn set_urls(&self, urls: &[String]) {
-        let mut known = self.urls.lock();
-        if *known != urls {
-            *known = urls.to_vec();
-        }
+        self.urls.send_replace(urls.to_vec());
+    }
+
+    /// Waits until the member no longer has this URL.
+    async fn url_removed(&self, url: &str) {
+        // This cannot fail, because the link has the sender.
+        let _ = self.urls.subscribe().wait_for(|urls| urls.iter().all(|known| known != url)).await;
     }
 
     /// The URL that worked last, or the next one to try.
     pub(super) fn url(&self) -> String {
-        let urls = self.urls.lock();
+        let urls = self.urls.borrow();
         urls.get(self.picked.load(Ordering::Relaxed) % urls.len().max(1)).cloned().unwrap_or_default()
     }
 
     /// Changes to the next URL, because `failed` does not respond. Several tasks may report the same failure.
     pub(super) fn try_next_url(&self, failed: &str) {
-        let urls = self.urls.lock();
+        let urls = self.urls.borrow();
         if urls.get(self.picked.load(Ordering::Relaxed) % urls.len().max(1)).is_some_and(|url| url == failed) {
             self.picked.fetch_add(1, Ordering::Relaxed);
         }
@@ -222,7 +225,12 @@ impl Link {
             let index = message.snapshot.as_ref().and_then(|snapshot| snapshot.metadata.as_ref()).map(|m| m.index());
             tracing::info!(remote_peer_id = label, index, bytes = db.len(), "sending database snapshot");
             let (began, url) = (Instant::now(), link.url());
-            let arrived = match post_snapshot(&link, &url, message, db).await {
+            let sent = tokio::select! {
+                sent = post_snapshot(&link, &url, message, db) => sent,
+                // Whatever listens at the former URL may never respond.
+                () = link.url_removed(&url) => Err(ClientError::Connection("the member's URL has changed".into())),
+            };
+            let arrived = match sent {
                 Ok(()) => {
                     tracing::info!(remote_peer_id = label, index, "sent database snapshot");
                     link.network.metrics.snapshots_sent.with_label_values(&[&label]).inc();

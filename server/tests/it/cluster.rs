@@ -13,7 +13,7 @@ use forebay_server::{Config, InitialState};
 use forebay_storage::disk::{Disk, OsDisk};
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use prost::Message as _;
-use tokio::net::TcpStream;
+use tokio::{io::AsyncReadExt as _, net::TcpStream};
 
 use crate::{
     auth::{log_in, set_up_auth},
@@ -309,6 +309,36 @@ async fn a_member_that_lags_installs_a_snapshot_and_its_watchers_miss_nothing() 
         .filter(|name| name.contains("snap.db"))
         .collect();
     assert_eq!(left, [""; 0], "received files are gone once they are installed");
+    cluster.nodes.push(back);
+    cluster.agree().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_url_ends_a_snapshot_that_hangs() {
+    let small = |config: &mut Config| (config.snapshot_count, config.snapshot_catchup_entries) = (10, 5);
+    let mut cluster = Cluster::start(3, small).await;
+    let place = (cluster.leader().await + 1) % 3;
+    let id = cluster.nodes[place].member.id();
+    let follower = cluster.nodes.remove(place).stopped().await;
+    let node = &cluster.nodes[0];
+    let move_to = async |url| node.member_update(MemberUpdateRequest { id, peer_ur_ls: vec![url] }).await.unwrap();
+    let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    move_to(format!("http://{}", silent.local_addr().unwrap())).await;
+    for n in 0..200 {
+        node.put(put("k", &n.to_string())).await.unwrap();
+    }
+    let correct_url = async {
+        let hanging = loop {
+            let (mut connection, _) = silent.accept().await.unwrap();
+            let mut request = [0; 19];
+            if connection.read_exact(&mut request).await.is_ok() && request == *b"POST /raft/snapshot" {
+                break connection;
+            }
+        };
+        move_to(cluster.urls[place].clone()).await;
+        hanging
+    };
+    let (back, _hanging) = tokio::join!(follower.start(), correct_url);
     cluster.nodes.push(back);
     cluster.agree().await;
 }
