@@ -33,11 +33,11 @@ impl Discovery {
         Ok(self.ranked_endpoints(dns).await?.into_iter().map(|(_, url)| url).collect())
     }
 
-    /// Like [`Discovery::endpoints`], each with the priority of its record.
-    pub async fn ranked_endpoints(&self, dns: &Resolver) -> anyhow::Result<Vec<(u16, String)>> {
+    /// Like [`Discovery::endpoints`], each with its record.
+    pub async fn ranked_endpoints(&self, dns: &Resolver) -> anyhow::Result<Vec<(Srv, String)>> {
         let found = self.both(dns, [("https", "etcd-client-ssl"), ("http", "etcd-client")]).await?;
         let ranked = |(scheme, records): (&'static str, Vec<Srv>)| {
-            records.into_iter().map(move |at| (at.priority, url_of(&at, scheme)))
+            records.into_iter().map(move |record| (record.clone(), url_of(&record, scheme)))
         };
         Ok(found.into_iter().flat_map(ranked).collect())
     }

@@ -40,6 +40,8 @@ pub struct Srv {
     /// The host name without the final dot.
     pub host: String,
     pub port: u16,
+    /// This host's share of the clients, among the hosts of the same priority.
+    pub weight: u16,
 }
 
 /// Why a query failed.

@@ -65,7 +65,7 @@ impl<T: Ord> DnsResponse<T> {
 pub fn answer(question: &[u8], message: &[u8]) -> Result<DnsResponse<Srv>, Error> {
     records(question, message, |data| {
         let RData::SRV(srv) = data else { return Ok(None) };
-        Ok(host(&srv.target)?.map(|host| Srv { priority: srv.priority, host, port: srv.port }))
+        Ok(host(&srv.target)?.map(|host| Srv { priority: srv.priority, host, port: srv.port, weight: srv.weight }))
     })
     .map(DnsResponse::sorted)
 }

@@ -147,7 +147,7 @@ async fn a_short_name_of_a_service_is_found_under_a_search_domain() {
 async fn records_come_in_order_and_long_answers_by_tcp() {
     const MANY: &[(&str, u16)] = &[("d.x", 4), ("b.x", 2), ("a.x", 1), ("c.x", 3)];
     let dns = serving(&[("_a._tcp.x", &[("h.x", 7)]), ("_b._tcp.x", MANY)]).await;
-    assert_eq!(dns.srv("_a._tcp.x").await.unwrap(), [Srv { priority: 1, host: "h.x".into(), port: 7 }]);
+    assert_eq!(dns.srv("_a._tcp.x").await.unwrap(), [Srv { priority: 1, host: "h.x".into(), port: 7, weight: 9 }]);
     let found = dns.srv("_b._tcp.x").await.unwrap();
     assert_eq!(found.iter().map(|srv| srv.port).collect::<Vec<_>>(), [1, 2, 3, 4]);
     assert!(matches!(dns.srv("_c._tcp.x").await, Err(Error::NoSuchName)));
