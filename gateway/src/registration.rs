@@ -2,16 +2,17 @@
 //!
 //! Clients that discover endpoints through etcd, and other gateways, find this one there while it runs.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use arc_swap::ArcSwap;
 use forebay_policies::prefix;
 use forebay_proto::{
-    KeyRange,
+    Error, KeyRange,
     etcdserverpb::{
         LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseRevokeRequest,
         LeaseRevokeResponse, PutRequest, PutResponse, RangeRequest, RangeResponse,
     },
+    mvccpb::KeyValue,
 };
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -28,6 +29,9 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long a gateway that started or stopped may be missing from the member list of others, or stay in it.
 const REFRESH_INTERVAL_MAX: Duration = Duration::from_secs(2);
+
+/// The hint for a registration that the upstream has denied.
+const NEEDS_PERMISSION: &str = "--upstream-user must be allowed to read and write the keys below this prefix";
 
 /// Where and how a gateway registers.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -73,16 +77,18 @@ impl Registrar {
 
     /// Registers the gateway, renews its lease, and reads the keys of other gateways, until the future is dropped.
     pub(crate) async fn run(&self) {
-        let mut failed = false;
+        let (mut failed, mut used_lease) = (false, None);
         loop {
-            let pause = match self.refresh().await {
+            let pause = match self.refresh(&mut used_lease).await {
                 Ok(()) => {
                     failed = false;
                     REFRESH_INTERVAL_MAX.min(self.registration.ttl / 3)
                 }
                 Err(status) => {
                     if !std::mem::replace(&mut failed, true) {
-                        tracing::warn!(%status, prefix = self.registration.prefix, "failed to register this gateway");
+                        let hint = Error::PermissionDenied.matches(&status).then_some(NEEDS_PERMISSION);
+                        let prefix = &self.registration.prefix;
+                        tracing::warn!(%status, prefix, hint, "failed to register this gateway");
                     }
                     REQUEST_TIMEOUT
                 }
@@ -107,12 +113,10 @@ impl Registrar {
         }
     }
 
-    async fn refresh(&self) -> Result<(), Status> {
-        let lease = *self.lease.lock();
-        let lease = match lease {
-            Some(id) if self.renew(id).await? => id,
-            _ => self.register().await?,
-        };
+    /// Does one round. `used_lease` is the lease with which the key was written last.
+    async fn refresh(&self, used_lease: &mut Option<i64>) -> Result<(), Status> {
+        // A full upstream grants no lease, but still shows which other gateways run.
+        let lease = self.live_lease().await;
         let folder = format!("{}/", self.registration.prefix);
         let KeyRange::Range(key, range_end) = prefix::range(folder.as_bytes()) else {
             unreachable!("a prefix that ends with a slash has a range end")
@@ -120,17 +124,31 @@ impl Registrar {
         let range = RangeRequest { key, range_end, ..RangeRequest::default() };
         let listed =
             self.gateway_client.unary::<RangeResponse>("/etcdserverpb.KV/Range", &range, REQUEST_TIMEOUT).await?;
+        self.client_urls.store(self.registration.urls(&listed.kvs).into());
         // Another gateway with the same address takes the key over, and deletes it when it stops.
-        let own_key = self.registration.key();
-        if listed.kvs.iter().all(|kv| kv.key != own_key) {
-            return self.put_key(lease).await;
-        }
-        let entries = listed.kvs.iter().filter_map(|kv| serde_json::from_slice::<RegistryEntry>(&kv.value).ok());
-        let urls: Vec<String> = entries.map(|entry| self.registration.url(&entry.addr)).collect();
-        if !urls.is_empty() && **self.client_urls.load() != urls {
-            self.client_urls.store(urls.into());
+        let (lease, own_key) = (lease?, self.registration.key());
+        if *used_lease != Some(lease) || listed.kvs.iter().all(|kv| kv.key != own_key) {
+            self.put_key(lease).await?;
+            *used_lease = Some(lease);
+            let Registration { address, ttl, .. } = &self.registration;
+            tracing::info!(addr = address, lease_ttl = ttl.as_secs(), "registered session with lease");
         }
         Ok(())
+    }
+
+    /// Renews the lease, or gets a new one if there is none.
+    async fn live_lease(&self) -> Result<i64, Status> {
+        let known = *self.lease.lock();
+        if let Some(id) = known
+            && self.renew(id).await?
+        {
+            return Ok(id);
+        }
+        let grant = LeaseGrantRequest { ttl: self.registration.ttl.as_secs().cast_signed(), id: 0 };
+        let granted: LeaseGrantResponse =
+            self.gateway_client.unary("/etcdserverpb.Lease/LeaseGrant", &grant, REQUEST_TIMEOUT).await?;
+        *self.lease.lock() = Some(granted.id);
+        Ok(granted.id)
     }
 
     /// Renews the lease. Returns false if it no longer exists.
@@ -139,21 +157,6 @@ impl Registrar {
         let (path, request) = ("/etcdserverpb.Lease/LeaseKeepAlive", LeaseKeepAliveRequest { id });
         let renewed: LeaseKeepAliveResponse = self.gateway_client.unary(path, &request, REQUEST_TIMEOUT).await?;
         Ok(renewed.ttl > 0)
-    }
-
-    /// Writes the gateway's key with a new lease, and returns the lease.
-    async fn register(&self) -> Result<i64, Status> {
-        let Registration { address, ttl, .. } = &self.registration;
-        let grant = LeaseGrantRequest { ttl: ttl.as_secs().cast_signed(), id: 0 };
-        let lease = self
-            .gateway_client
-            .unary::<LeaseGrantResponse>("/etcdserverpb.Lease/LeaseGrant", &grant, REQUEST_TIMEOUT)
-            .await?
-            .id;
-        self.put_key(lease).await?;
-        *self.lease.lock() = Some(lease);
-        tracing::info!(addr = address, lease_ttl = ttl.as_secs(), "registered session with lease");
-        Ok(lease)
     }
 
     async fn put_key(&self, lease: i64) -> Result<(), Status> {
@@ -172,7 +175,25 @@ impl Registration {
         format!("{}/{}", self.prefix, self.address)
     }
 
-    fn url(&self, address: &str) -> String {
-        if address.contains("://") { address.to_owned() } else { format!("{}://{address}", self.scheme) }
+    /// Returns the sorted URLs of the registered gateways. This one runs, so it is among them even without its key.
+    fn urls(&self, keys: &[KeyValue]) -> Vec<String> {
+        let entries = keys.iter().filter_map(|kv| serde_json::from_slice::<RegistryEntry>(&kv.value).ok());
+        let added = entries.filter(|entry| entry.op == 0 && !entry.addr.is_empty()).map(|entry| entry.addr);
+        let url =
+            |address: String| if address.contains("://") { address } else { format!("{}://{address}", self.scheme) };
+        added.chain([self.address.clone()]).map(url).collect::<BTreeSet<_>>().into_iter().collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_urls_are_the_own_one_and_those_of_added_entries() {
+        let own = Registration { prefix: "p".into(), address: "b:1".into(), scheme: "http", ttl: Duration::ZERO };
+        let values = [r#"{"Op":0,"Addr":"https://a:1"}"#, r#"{"Op":1,"Addr":"c:1"}"#, r#"{"Addr":""}"#, "junk"];
+        let keys = values.map(|value| KeyValue { value: value.into(), ..KeyValue::default() });
+        assert_eq!(own.urls(&keys), ["http://b:1", "https://a:1"]);
     }
 }

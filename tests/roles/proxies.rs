@@ -13,7 +13,7 @@ use rustix::process::Signal;
 use tokio::net::TcpStream;
 
 use crate::{
-    role::{Role, exchange, free_port, program, request},
+    role::{Role, exchange, forebay, free_port, program, request},
     tls::{server, trusting},
 };
 
@@ -90,6 +90,42 @@ async fn a_grpc_proxy_registers_applies_its_namespace_and_serves_etcds_pages() {
     proxy.stop();
     let gone = member.ask_plain("/v3/kv/range", entry).await;
     assert!(!gone.contains(r#""value""#), "{gone}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_proxy_that_may_not_register_keeps_one_lease_and_lists_its_own_url() {
+    let dir = tempfile::tempdir().unwrap();
+    let member = Role::member(dir.path(), &dir.path().join("data"), "http", &["--bcrypt-cost=4"]);
+    let ctl =
+        |port: u16, words: &str| forebay(dir.path(), &format!("ctl --endpoints=127.0.0.1:{port} {words}")).unwrap();
+    for words in [
+        "user add root:secret",
+        "user grant-role root root",
+        "user add reader:secret",
+        "role add reader",
+        "role grant-permission reader read a z",
+        "user grant-role reader reader",
+        "auth enable",
+    ] {
+        ctl(member.port, words);
+    }
+    fs::write(dir.path().join("password"), "secret").unwrap();
+    let args = [
+        format!("--endpoints=http://127.0.0.1:{}", member.port),
+        format!("--upstream-password-file={}", dir.path().join("password").display()),
+        "--upstream-user=reader".to_owned(),
+        "--mirror=off".to_owned(),
+        "--advertise-client-url=front.example,second.example".to_owned(),
+        "--resolver-prefix=proxies".to_owned(),
+        "--resolver-ttl=600".to_owned(),
+    ];
+    let proxy = Proxy::start(dir.path(), "grpc-proxy", "must be allowed to read and write", &args);
+    // It tries again every second.
+    tokio::time::sleep(Duration::from_millis(2_500)).await;
+    let leases = ctl(member.port, "--user=root:secret lease list");
+    assert!(leases.starts_with("found 1 leases"), "{leases}");
+    let members = ctl(proxy.port, "--user=root:secret member list");
+    assert!(members.contains(&format!(", http://front.example:{}, ", proxy.port)), "{members}");
 }
 
 #[tokio::test]

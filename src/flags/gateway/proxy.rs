@@ -204,7 +204,7 @@ fn complete(s: &mut GatewaySettings, has_urls: bool, notices: &mut Vec<Notice>) 
             let listen_port = s.listen_client_urls.first().and_then(Url::port).unwrap_or_default();
             let urls = given.split(',').map(|text| url("advertise-client-url", &with_port(text.trim(), listen_port)));
             s.advertise_client_urls = urls.collect::<Result<_, _>>()?;
-            given.clone_into(&mut s.registered_address);
+            s.registered_address = with_port(given.split(',').next().unwrap_or_default().trim(), listen_port);
         }
     }
     if s.keepalive_time < KEEPALIVE_MIN {
