@@ -263,7 +263,7 @@ impl Client {
 }
 
 /// Marks a request as one that a member without a leader refuses.
-fn requiring_leader<Q>(mut request: Request<Q>, requires_leader: bool) -> Request<Q> {
+pub(crate) fn requiring_leader<Q>(mut request: Request<Q>, requires_leader: bool) -> Request<Q> {
     if requires_leader {
         request.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));
     }

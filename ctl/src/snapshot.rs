@@ -5,22 +5,26 @@ use std::{
     fmt, fs, io,
     os::unix::fs::PermissionsExt as _,
     path::{Path, PathBuf},
+    time::Duration,
 };
 
 use bytes::Bytes;
-use forebay_proto::etcdserverpb::SnapshotResponse;
+use forebay_proto::etcdserverpb::{RangeRequest, SnapshotResponse, kv_client::KvClient};
 use forebay_storage::disk::{DirectFile, OsDisk, directory_of, sync_dir_if_readable};
 use forebay_utl::files::DIGEST;
 use rustix::process::nice;
 use sha2::{Digest as _, Sha256};
-use tokio::sync::mpsc::Receiver;
+use tokio::{sync::mpsc::Receiver, time::timeout};
+use tonic::{Extensions, Request, metadata::MetadataMap, transport::Channel};
 
-use crate::go;
+use crate::{client::requiring_leader, go, screen};
 
 /// The `nice` value while a snapshot is saved. Other processes on the machine have priority.
 const PRIORITY: i32 = 10;
 /// Maximum number of pieces that wait for the disk. A piece has about 32 KiB.
 const PIECES_WAITING: usize = 64;
+/// How long a member may take to tell whether it has a leader.
+const LEADER_CHECK_MAX: Duration = Duration::from_secs(2);
 
 /// A saved snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -56,6 +60,19 @@ impl<E: fmt::Display> fmt::Display for SaveError<E> {
 }
 
 impl<E: fmt::Debug + fmt::Display> std::error::Error for SaveError<E> {}
+
+/// Warns if the member has no leader. One that is cut off gives the same old snapshot again and again.
+pub async fn warn_without_leader(channel: Channel, metadata: MetadataMap) {
+    let read = RangeRequest { key: Bytes::from_static(b"\0"), serializable: true, ..RangeRequest::default() };
+    let read = requiring_leader(Request::from_parts(metadata, Extensions::new(), read), true);
+    if let Ok(Err(status)) = timeout(LEADER_CHECK_MAX, KvClient::new(channel).range(read)).await
+        && forebay_proto::Error::NoLeader.matches(&status)
+    {
+        screen::print_error(
+            "warning: the member has no leader, so other members may have newer data than its snapshot",
+        );
+    }
+}
 
 /// Saves the pieces that `next` returns. `progress` gets the number of received bytes, and the expected size.
 pub async fn save<E>(

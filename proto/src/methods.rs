@@ -161,7 +161,7 @@ methods! {
     Defragment           "/etcdserverpb.Maintenance/Defragment"    Mutation Unary     Member  Control Reserved Admin,
     Hash                 "/etcdserverpb.Maintenance/Hash"          Read     Unary     Member  Control Ordinary Admin,
     HashKV               "/etcdserverpb.Maintenance/HashKV"        Read     Unary     Member  Control Ordinary Admin,
-    Snapshot             "/etcdserverpb.Maintenance/Snapshot"      Read     Responses Member  Control Reserved Admin,
+    Snapshot             "/etcdserverpb.Maintenance/Snapshot"      Read     Responses Cluster Control Reserved Admin,
     MoveLeader           "/etcdserverpb.Maintenance/MoveLeader"    Mutation Unary     Member  Control Ordinary Admin,
     Downgrade            "/etcdserverpb.Maintenance/Downgrade"     Mutation Unary     Cluster Control Ordinary Admin,
     AuthEnable           "/etcdserverpb.Auth/AuthEnable"           Mutation Unary     Cluster Control Ordinary Apply,

@@ -107,6 +107,7 @@ impl ConnectionSettings {
                 anyhow::bail!("snapshot must be requested to one selected node, not {}", self.endpoints.join(","))
             };
             let session = self.open(endpoint).await?;
+            snapshot::warn_without_leader(session.channel.clone(), session.request(()).into_parts().0).await;
             let mut client = MaintenanceClient::new(session.channel.clone()).max_decoding_message_size(usize::MAX);
             let mut pieces =
                 tokio::time::timeout(SNAPSHOT_START_TIMEOUT, client.snapshot(session.request(SnapshotRequest {})))

@@ -8,7 +8,7 @@ use tonic::transport::Channel;
 
 /// A connection, with the size limit for its responses.
 pub struct LimitedChannel {
-    pub(super) channel: Channel,
+    pub(crate) channel: Channel,
     pub(super) receive_max: usize,
 }
 

@@ -4,13 +4,18 @@ use std::{path::PathBuf, rc::Rc};
 
 use forebay_proto::etcdserverpb::SnapshotRequest;
 use forebay_utl::{files, gotext::humane_bytes};
+use tonic::Request;
 
 use crate::{
     call::{Call, os_string, run_utl, wait_with_notice},
-    client::{Client, Error, stubs, within},
+    client::{
+        Client, Error,
+        stubs::{self, LimitedChannel},
+        within,
+    },
     outcome::{CommandResult, Failure, status},
     screen::{self, Progress},
-    snapshot,
+    snapshot::{self, SaveError},
 };
 
 pub async fn save(call: Rc<Call>) -> CommandResult {
@@ -29,7 +34,10 @@ pub async fn save(call: Rc<Call>) -> CommandResult {
     let client = Client::new(call.settings(endpoints)?).await.map_err(|error| interrupted(&error))?;
     // A large snapshot takes long, so only an explicit `--command-timeout` applies.
     let until = if call.given.has("command-timeout") { call.deadline() } else { None };
-    let send = async |channel, ask| stubs::maintenance(channel).snapshot(ask).await;
+    let send = async |limited: LimitedChannel, ask: Request<_>| {
+        snapshot::warn_without_leader(limited.channel.clone(), ask.metadata().clone()).await;
+        stubs::maintenance(limited).snapshot(ask).await
+    };
     let opened = wait_with_notice(client.open(until, false, SnapshotRequest {}, send), "the member").await;
     let mut pieces = opened.map_err(|error| interrupted(&error))?;
     let mut progress = Progress::new();
@@ -39,7 +47,13 @@ pub async fn save(call: Rc<Call>) -> CommandResult {
     });
     let saved = saved.await;
     drop(progress);
-    let saved = saved.map_err(|error| Failure::new(status::INTERRUPTED, error.to_string()))?;
+    let saved = saved.map_err(|error| {
+        let failure = Failure::new(status::INTERRUPTED, error.to_string());
+        match error {
+            SaveError::Receive(Error::Broken(why)) => failure.hint(format!("{why}\nNothing was saved.")),
+            _ => failure,
+        }
+    })?;
     screen::print_line(&format!("Snapshot saved at {}", path.display()))?;
     if !saved.version.is_empty() {
         screen::print_line(&format!("Server version {}", saved.version))?;

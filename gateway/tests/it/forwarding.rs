@@ -145,6 +145,22 @@ async fn b43_member_specific_calls_stay_with_one_member_until_it_fails() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_snapshot_comes_from_a_member_without_a_leader_only_if_none_has_one() {
+    let setup = Setup::new(2).await;
+    let save_after_loss_of_leader = async |member: usize| {
+        setup.fakes[member].set_status(|status| status.leader = 0);
+        sleep(Duration::from_secs(10)).await;
+        for _ in 0..4 {
+            let snapshot = call(&setup.gateway.api(), request("/etcdserverpb.Maintenance/Snapshot", "")).await;
+            assert_eq!(snapshot.status().0, 0);
+        }
+    };
+    save_after_loss_of_leader(0).await;
+    assert_eq!((setup.fakes[0].received().len(), setup.fakes[1].received().len()), (0, 4));
+    save_after_loss_of_leader(1).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn b43_the_member_list_names_the_gateway() {
     let config = Config { advertise_client_urls: vec!["http://gateway:2379".into()], ..Config::default() };
     let member = Member { id: 7, name: "m".into(), client_ur_ls: vec!["http://m:2379".into()], ..Member::default() };
