@@ -35,6 +35,8 @@ pub struct WatchEvents {
     parts: Option<WatchResponse>,
     is_over: bool,
     without_leader: WithoutLeader,
+    /// True if the response that begins each stream is a message too.
+    reports_streams: bool,
 }
 
 /// The behaviour of a watch whose member has no leader.
@@ -51,7 +53,20 @@ pub enum WithoutLeader {
 
 impl WatchEvents {
     pub fn new(client: Rc<Client>, create: WatchCreateRequest, without_leader: WithoutLeader) -> WatchEvents {
-        WatchEvents { client, create, stream: None, parts: None, is_over: false, without_leader }
+        WatchEvents {
+            client,
+            create,
+            stream: None,
+            parts: None,
+            is_over: false,
+            without_leader,
+            reports_streams: false,
+        }
+    }
+
+    /// Also returns the response that begins each stream. Its header shows where the watch continues.
+    pub fn reporting_streams(self) -> WatchEvents {
+        WatchEvents { reports_streams: true, ..self }
     }
 
     /// Receives the messages in a task, and requests progress for each item of `progress`.
@@ -137,7 +152,7 @@ impl WatchEvents {
             if self.create.start_revision == 0 {
                 self.create.start_revision = revision + 1;
             }
-            return None;
+            return self.reports_streams.then_some(WatchMessage { response, error: None });
         }
         if response.canceled && response.compact_revision == 0 {
             self.is_over = true;

@@ -5,7 +5,8 @@ use std::{cell::Cell, rc::Rc, time::Duration};
 use bytes::Bytes;
 use forebay_proto::{
     etcdserverpb::{
-        DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest, request_op::Request,
+        DeleteRangeRequest, PutRequest, RangeRequest, RangeResponse, RequestOp, ResponseHeader, TxnRequest,
+        WatchCreateRequest, WatchResponse, request_op::Request,
     },
     key_after,
     mvccpb::{Event, KeyValue, event::EventType},
@@ -29,10 +30,43 @@ const PAGES_AHEAD: usize = 1024;
 /// Interval at which the number of copied keys is printed.
 const REPORT: Duration = Duration::from_secs(30);
 
+/// The source or the destination.
+struct MirrorEnd {
+    name: &'static str,
+    client: Rc<Client>,
+    /// The cluster ID of its responses; 0 before the first one.
+    cluster_id: Cell<u64>,
+    /// The highest revision of its responses.
+    revision: Cell<i64>,
+}
+
+impl MirrorEnd {
+    fn new(name: &'static str, client: Rc<Client>) -> MirrorEnd {
+        MirrorEnd { name, client, cluster_id: Cell::new(0), revision: Cell::new(0) }
+    }
+
+    /// Fails if the header of a linearizable response shows that the cluster was replaced or restored. The copy would
+    /// silently lack keys then.
+    fn check(&self, header: Option<ResponseHeader>) -> Result<(), Error> {
+        let Some(ResponseHeader { cluster_id, revision, .. }) = header.filter(|header| header.cluster_id != 0) else {
+            return Ok(());
+        };
+        let (known_id, highest) = (self.cluster_id.replace(cluster_id), self.revision.replace(revision));
+        let change = if known_id != 0 && known_id != cluster_id {
+            format!("is now the cluster {cluster_id:x} instead of {known_id:x}")
+        } else if revision < highest {
+            format!("has gone back from revision {highest} to {revision}")
+        } else {
+            return Ok(());
+        };
+        Err(Error::Local(format!("the {} {change}; empty the destination's prefix, and start again", self.name)))
+    }
+}
+
 /// A copy from one cluster to another.
 struct Mirror {
-    source: Rc<Client>,
-    destination: Rc<Client>,
+    source: MirrorEnd,
+    destination: MirrorEnd,
     prefix: Bytes,
     /// The prefix of the keys in the destination. It replaces `prefix`.
     new_prefix: Bytes,
@@ -63,8 +97,8 @@ pub async fn run(call: Rc<Call>) -> CommandResult {
         given => Bytes::copy_from_slice(given),
     };
     let mirror = Mirror {
-        destination: connect(there).await?,
-        source: call.client().await?,
+        destination: MirrorEnd::new("destination", connect(there).await?),
+        source: MirrorEnd::new("source", call.client().await?),
         prefix,
         new_prefix,
         txn_ops_max: usize::try_from(given.uint("max-txn-ops")).ok().filter(|ops| *ops > 0).unwrap_or(usize::MAX),
@@ -125,7 +159,8 @@ impl Mirror {
                     let Some(key) = self.renamed(&key) else { continue };
                     let put = PutRequest { key, value, ..PutRequest::default() };
                     let send = async |channel, ask| stubs::kv(channel).put(ask).await;
-                    self.destination.call(RetryPolicy::Never, None, put, send).await?;
+                    let written = self.destination.client.call(RetryPolicy::Never, None, put, send).await?;
+                    self.destination.check(written.header)?;
                     self.copied(&mut progress);
                 }
             }
@@ -139,8 +174,7 @@ impl Mirror {
         let (key, range_end) = self.range();
         let mut ask = RangeRequest { key, range_end, limit: PAGE, ..RangeRequest::default() };
         loop {
-            let send = async |channel, ask| stubs::kv(channel).range(ask).await;
-            let page = self.source.call(RetryPolicy::Safe, None, ask.clone(), send).await?;
+            let page = self.read(ask.clone()).await?;
             if ask.revision == 0 {
                 ask.revision = page.header.map_or(0, |header| header.revision);
             }
@@ -153,12 +187,31 @@ impl Mirror {
         }
     }
 
+    async fn read(&self, ask: RangeRequest) -> Result<RangeResponse, Error> {
+        let send = async |channel, ask| stubs::kv(channel).range(ask).await;
+        let response = self.source.client.call(RetryPolicy::Safe, None, ask, send).await?;
+        self.source.check(response.header).map(|()| response)
+    }
+
+    /// Checks a message of the watch. If a new stream begins at a lower revision, its member may only lag, so a
+    /// linearizable read decides.
+    async fn check_source(&self, message: &WatchResponse) -> Result<(), Error> {
+        if message.header.is_none_or(|header| header.revision >= self.source.revision.get()) {
+            self.source.check(message.header)?;
+        } else if message.created {
+            self.read(RangeRequest { key: self.range().0, count_only: true, ..RangeRequest::default() }).await?;
+        }
+        Ok(())
+    }
+
     /// Begins to receive the changes from a revision on.
     fn watch(&self, start_revision: i64) -> UnboundedReceiver<WatchMessage> {
         let (key, range_end) = self.range();
         let create = WatchCreateRequest { key, range_end, start_revision, ..WatchCreateRequest::default() };
         let (_, no_requests) = tokio::sync::broadcast::channel(1);
-        WatchEvents::new(self.source.clone(), create, WithoutLeader::Wait).read_ahead(no_requests)
+        WatchEvents::new(self.source.client.clone(), create, WithoutLeader::Wait)
+            .reporting_streams()
+            .read_ahead(no_requests)
     }
 
     /// Copies changes. Each revision is one txn, unless it has too many operations.
@@ -168,13 +221,21 @@ impl Mirror {
             if let Some(error) = message.error {
                 return Err(error);
             }
+            self.check_source(&message.response).await?;
             let revision = |event: &Event| event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
             for same in message.response.events.chunk_by(|a, b| revision(a) == revision(b)) {
                 let all: Vec<RequestOp> = same.iter().filter_map(|event| self.operation(event)).collect();
                 for operations in all.chunks(self.txn_ops_max) {
                     let ask = TxnRequest { success: operations.to_vec(), ..TxnRequest::default() };
                     let send = async |channel, ask| stubs::kv(channel).txn(ask).await;
-                    self.destination.call(RetryPolicy::Never, None, ask, send).await?;
+                    let written = self.destination.client.call(RetryPolicy::Never, None, ask, send).await;
+                    let written = written.inspect_err(|_| {
+                        let revision = revision(&same[0]);
+                        screen::print_error(&format!(
+                            "a write to the destination failed; continue with --rev {revision}"
+                        ));
+                    })?;
+                    self.destination.check(written.header)?;
                     operations.iter().for_each(|_| self.copied(&mut progress));
                 }
             }
