@@ -189,7 +189,8 @@ def a_cluster_is_restored_from_its_last_member(reader: Reader) -> None:
     reader.until(f"{ctl} alarm list | grep NOSPACE")
     reader.run(f"kill -9 $(cat {HOSTS[1]}.pid {HOSTS[2]}.pid)")
     reader.until(f"{ctl} endpoint status | grep 'no leader'")
-    reader.run(f"{ctl} snapshot save last.db; head -c 9000 last.db > cut.db; rm -r {HOSTS[1]}/member")
+    reader.run(f"{ctl} snapshot save last.db; head -c 9000 last.db > cut.db; rm -r {HOSTS[1]}/member", "no leader")
+    reader.run(f"{restore(HOSTS[0], 'last.db')} || test $(ls disk) = member", "failed to get lock")
     reader.close()
     reader.run(f"{restore(HOSTS[0], 'cut.db')} || test $(ls disk) = member", "snapshot missing hash")
     for host in HOSTS:

@@ -158,6 +158,13 @@ pub async fn start_on(
         return Err(StartError::Removed(id_text(member_id)));
     }
     if let Some(own) = state.membership.members.iter().find(|member| member.id == member_id) {
+        let was_always_alone = state.membership.members.len() == 1 && state.membership.removed.is_empty();
+        if was_always_alone && config.initial_cluster.len() > 1 {
+            tracing::warn!(
+                "this member is a cluster of its own, although --initial-cluster lists others; if they were restored \
+                 too, stop all, and restore them again with --name, --initial-advertise-peer-urls and --initial-cluster"
+            );
+        }
         spawn(peer_urls::warn_if_moved(own.clone(), config.advertise_peer_urls.clone()));
     }
     let identity = PeerIdentity { member_id, cluster_id, peer_urls: config.advertise_peer_urls.clone() };

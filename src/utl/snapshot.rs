@@ -142,6 +142,13 @@ fn restore(args: &[String], out: Out<'_>) -> CommandResult {
         restored.cluster_id,
         restored.revision
     )?;
+    if let [(name, urls)] = &restore.initial_cluster[..] {
+        let only = format!("{name} at {}", urls.join(","));
+        writeln!(
+            out,
+            "its only member is {only}; for several members, restore again with --name and --initial-cluster"
+        )?;
+    }
     Ok(write_alarms(&restored.alarms, out)?)
 }
 

@@ -77,6 +77,17 @@ impl Error {
         move |source| Self::Schema { path, source }
     }
 
+    /// Turns damage in the db file into an error about the backup `file`, from which it comes. No member needs a repair
+    /// then.
+    pub(crate) fn in_backup(self, file: &Path) -> Self {
+        let is_damage = matches!(&self, Self::Db(error) if error.is_damage()) || matches!(self, Self::Schema { .. });
+        if !is_damage || file.ends_with("member/snap/db") {
+            return self;
+        }
+        let hint = format!("{} is damaged, or is no snapshot: use another copy of it, or an older one", file.display());
+        Self::refused_with(self.to_string(), hint)
+    }
+
     /// Returns advice for this error, if possible as a command to run.
     #[must_use]
     pub fn hint(&self) -> Option<String> {

@@ -133,6 +133,42 @@ pub fn has_digest(len: u64) -> bool {
     len % DB_SIZE_UNIT == DIGEST as u64
 }
 
+/// Refuses a snapshot that is compressed or in an archive.
+pub(crate) fn must_be_unpacked(path: &Path) -> Result<()> {
+    const FORMATS: [(&str, usize, &[u8]); 6] = [
+        ("gzip", 0, b"\x1f\x8b"),
+        ("bzip2", 0, b"BZh"),
+        ("xz", 0, b"\xfd7zXZ"),
+        ("zstd", 0, b"\x28\xb5\x2f\xfd"),
+        ("zip", 0, b"PK\x03\x04"),
+        ("tar", 257, b"ustar"),
+    ];
+    let first_bytes = first_bytes(path);
+    let is_format = |at: usize, magic| first_bytes.get(at..).is_some_and(|bytes| bytes.starts_with(magic));
+    match FORMATS.iter().find(|(_, at, magic)| is_format(*at, magic)) {
+        Some((format, ..)) => {
+            Err(Error::refused_with(format!("{} is a {format} file", path.display()), "unpack it first"))
+        }
+        None => Ok(()),
+    }
+}
+
+/// Returns the beginning of a regular file. It is empty if the file cannot be read.
+fn first_bytes(path: &Path) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    if path.is_file() {
+        let _ = File::open(path).and_then(|file| file.take(512).read_to_end(&mut bytes));
+    }
+    bytes
+}
+
+/// Returns true if a file begins like a db file or a snapshot, and lacks its end. It reads only the first bytes.
+#[must_use]
+pub fn is_cut_off(path: &Path) -> bool {
+    let (Ok(file), Some(stated)) = (path.metadata(), db::stated_size(&first_bytes(path))) else { return false };
+    file.len() < stated || file.len() % DB_SIZE_UNIT != 0 && !has_digest(file.len())
+}
+
 /// Reads the digest at the end of a saved snapshot. Also returns the length of the db file before it.
 pub fn digest(path: &Path) -> Result<(u64, Option<[u8; DIGEST]>)> {
     let mut file = File::open(path).context("open", path)?;

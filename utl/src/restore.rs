@@ -80,6 +80,7 @@ impl Restore {
     /// Runs the restore. After an error, the new files are removed.
     pub fn run(&self) -> Result<RestoreReport> {
         let cluster = Cluster::of(self)?;
+        files::must_be_unpacked(&self.snapshot)?;
         let data_dir = without_missing_detours(&self.data_dir);
         files::must_be_empty(&data_dir)?;
         let wal_dir = self.wal_dir.as_deref().map_or_else(|| files::wal_dir(&data_dir), without_missing_detours);
@@ -116,7 +117,7 @@ impl Restore {
             let _ = fs::remove_dir_all(if existed { &member } else { &data_dir });
             let _ = marker.clear();
         }
-        restored
+        restored.map_err(|error| error.in_backup(&self.snapshot))
     }
 
     /// Fills the empty db file, and writes the log. The locks are held until both are complete.

@@ -21,8 +21,10 @@ struct Json<'s> {
 
 /// Reads a snapshot, or a db file that no member is using, and checks every page. Takes memory for each live key.
 pub fn status(path: &Path) -> Result<Status> {
-    let db = files::open_read_only(path, std::time::Duration::from_millis(1))?;
-    schema::read_status(&db.begin_read()).map_err(Error::schema(path))
+    files::must_be_unpacked(path)?;
+    files::open_read_only(path, std::time::Duration::from_millis(1))
+        .and_then(|db| schema::read_status(&db.begin_read()).map_err(Error::schema(path)))
+        .map_err(|error| error.in_backup(path))
 }
 
 /// Returns the status in etcdutl's output formats.

@@ -23,7 +23,7 @@ pub struct VerifiedSnapshot {
 pub fn verify(snapshot: &Path, scratch: &Path, skip_hash_check: bool) -> Result<VerifiedSnapshot> {
     let wait = Duration::from_secs(1);
     let status = status::status(snapshot)?;
-    let before = hashkv::hash_file(snapshot, 0, wait)?;
+    let before = hashkv::hash_file(snapshot, 0, wait).map_err(|error| error.in_backup(snapshot))?;
     let dir = tempfile::Builder::new()
         .prefix("forebay-verify-")
         .tempdir_in(scratch)
@@ -42,7 +42,7 @@ pub fn verify(snapshot: &Path, scratch: &Path, skip_hash_check: bool) -> Result<
         bump_revision: 0,
     };
     let alarms = restore.run()?.alarms;
-    check::must_be_whole(&data_dir, None, wait)?;
+    check::must_be_whole(&data_dir, None, wait).map_err(|error| error.in_backup(snapshot))?;
     let path = files::db_path(&data_dir);
     let db = files::open_read_only(&path, wait)?;
     let txn = db.begin_read();

@@ -359,6 +359,12 @@ fn is_uncreated(file: &dyn DiskFile, length: u64, page_size: usize) -> std::io::
     Ok(meta::is_torn_creation(&content, page_size))
 }
 
+/// Returns the size that a database has according to its first page, if these bytes begin a db file. It takes no lock.
+#[must_use]
+pub fn stated_size(first_bytes: &[u8]) -> Option<u64> {
+    Meta::read(first_bytes).ok().map(|meta| meta.size())
+}
+
 /// Returns the valid meta page with the highest transaction id.
 fn read_meta(file: &dyn DiskFile, name: &Path) -> Result<Meta> {
     let read = |offset: u64| {

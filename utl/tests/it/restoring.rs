@@ -114,7 +114,7 @@ fn a_failed_restore_leaves_nothing_behind() {
     let refused = |restore: &Restore, text: &str| {
         let error = restore.run().unwrap_err();
         assert!(error.to_string().contains(text), "{error}");
-        assert!(error.hint().is_some(), "{error} says what to do");
+        assert!(error.hint().is_some_and(|hint| !hint.contains("heal")), "{error} says what to do with the file");
         assert!(!restore.data_dir.exists(), "{text}");
     };
     fs::write(&snapshot, &whole[..whole.len() - 32]).unwrap();
@@ -123,6 +123,8 @@ fn a_failed_restore_leaves_nothing_behind() {
     flipped[9000] ^= 4;
     fs::write(&snapshot, &flipped).unwrap();
     refused(&good, "expected sha256");
+    fs::write(&snapshot, b"\x1f\x8b\x08\x00").unwrap();
+    refused(&good, "is a gzip file");
     fs::write(&snapshot, b"this is no snapshot").unwrap();
     refused(&Restore { skip_hash_check: true, ..good.clone() }, "no valid meta page");
     fs::write(&snapshot, &whole[..(whole.len() / 2) & !511]).unwrap();
