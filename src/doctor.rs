@@ -6,6 +6,7 @@
 //! of a stopped member. [`checks`] judges the facts without any I/O, so a test can state any condition. [`live`] lets a
 //! running process judge itself in the same way, for the console and the health pages.
 
+mod backups;
 pub mod certificate_files;
 mod checks;
 mod command;
@@ -212,7 +213,7 @@ fn examine(settings: &DoctorSettings, env: &Environment) -> anyhow::Result<Vec<F
             let report = crate::policy::run(&["check".to_owned(), path.display().to_string()]);
             (path, report.problems.len(), report.status)
         }),
-        backups: path(&settings.backups).map(|path| facts::newest_backup(&path)),
+        backups: path(&settings.backups).map(|path| backups::newest_backup(&path)),
     };
     Ok(checks::examine(&facts))
 }

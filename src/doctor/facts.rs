@@ -2,9 +2,8 @@
 
 use std::{
     collections::BTreeSet,
-    fs,
-    path::{Path, PathBuf},
-    time::{Duration, Instant, SystemTime},
+    path::PathBuf,
+    time::{Duration, Instant},
 };
 
 use forebay_edge::tls::CertificateValidity;
@@ -12,6 +11,7 @@ use forebay_proto::Error;
 use serde_json::{Value, json};
 
 use super::{
+    backups::Backup,
     data_dir::DataDir,
     log::LogSummary,
     machine::{Machine, this_machine},
@@ -144,7 +144,7 @@ impl Endpoint {
 }
 
 /// The response of `Maintenance.Status`, or the same facts from the metrics.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Status {
     /// The member that responded, which may be behind a gateway.
     pub(super) member_id: u64,
@@ -162,6 +162,9 @@ pub(super) struct Status {
     pub(super) index: u64,
     pub(super) applied: u64,
     pub(super) revision: u64,
+    /// True if `revision` is exactly that after the entry `applied`. A member reads its numbers one after the other,
+    /// so this needs two equal responses in which all committed entries are applied.
+    pub(super) is_at_rest: bool,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -180,14 +183,6 @@ pub(super) struct Alarm {
     pub(super) name: String,
     /// The member that it is about; 0 if that is unknown.
     pub(super) member_id: u64,
-}
-
-/// The newest backup in a directory.
-#[derive(Clone, Debug)]
-pub(super) struct Backup {
-    pub(super) dir: PathBuf,
-    /// File name, age and size.
-    pub(super) newest: Option<(String, Duration, u64)>,
 }
 
 /// Queries every endpoint, and then the other voters and the members behind gateways.
@@ -316,7 +311,9 @@ async fn api(target: &Target, user: &str, endpoint: &mut Endpoint, reads: usize)
     };
     let token = token.as_deref();
     let response = target.post("/v3/maintenance/status", &json!({}), token).await?;
-    (endpoint.status, endpoint.alarms) = (Some(status(&response)), alarms(&response));
+    let (first, again) = (status(&response), target.post("/v3/maintenance/status", &json!({}), token).await);
+    let is_at_rest = first.index == first.applied && again.is_ok_and(|again| status(&again) == first);
+    (endpoint.status, endpoint.alarms) = (Some(Status { is_at_rest, ..first }), alarms(&response));
     if response["isLearner"] == true {
         // A learner refuses the other calls.
         return Ok(());
@@ -365,6 +362,7 @@ fn status(value: &Value) -> Status {
         index: number(&value["raftIndex"]),
         applied: number(&value["raftAppliedIndex"]),
         revision: number(&value["header"]["revision"]),
+        is_at_rest: false,
     }
 }
 
@@ -418,46 +416,6 @@ pub(super) fn machine(targets: &[Target]) -> Option<Machine> {
     targets.iter().any(|target| is_here(&target.host)).then(this_machine).flatten()
 }
 
-/// The endings of files that backup jobs leave beside their backups. A backup may be compressed or encrypted, and
-/// may be readable only by root, so its content does not tell.
-const NO_BACKUPS: [&str; 17] = [
-    "part", "tmp", "lock", "pid", "log", "err", "out", "txt", "md", "json", "yaml", "yml", "conf", "sh", "md5",
-    "sha256", "sum",
-];
-
-/// The smallest size of a backup. An empty snapshot has 20 KiB, and several hundred bytes when it is compressed.
-const BACKUP_BYTES_MIN: u64 = 256;
-/// How far in the future the time of a backup may be. A file server may use the wrong time zone.
-const CLOCK_ERROR_MAX: Duration = Duration::from_hours(24);
-
-/// Returns the time, name and size of each backup in a directory, and `depth` levels below it.
-fn backups_in(dir: &Path, depth: u32) -> Vec<(SystemTime, String, u64)> {
-    let mut found = Vec::new();
-    for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
-        let name = entry.file_name().to_string_lossy().into_owned();
-        let is_other = name.starts_with('.') || name.rsplit_once('.').is_some_and(|(_, end)| NO_BACKUPS.contains(&end));
-        // This follows links.
-        let Some(data) = fs::metadata(entry.path()).ok().filter(|_| !is_other) else { continue };
-        if data.is_dir() && depth > 0 {
-            let inner = backups_in(&entry.path(), depth - 1).into_iter();
-            found.extend(inner.map(|(modified, inner, size)| (modified, format!("{name}/{inner}"), size)));
-        } else if data.is_file() && data.len() >= BACKUP_BYTES_MIN {
-            found.extend(data.modified().map(|modified| (modified, name, data.len())));
-        }
-    }
-    found
-}
-
-/// Returns the newest backup in a directory, or in a folder directly below it.
-pub(super) fn newest_backup(dir: &Path) -> Backup {
-    let now = SystemTime::now();
-    // A file from the far future would stay the newest one, and hide that backups have stopped.
-    let plausible = backups_in(dir, 1).into_iter().filter(|(modified, ..)| *modified <= now + CLOCK_ERROR_MAX);
-    let newest =
-        plausible.max().map(|(modified, name, size)| (name, now.duration_since(modified).unwrap_or_default(), size));
-    Backup { dir: dir.to_owned(), newest }
-}
-
 #[cfg(test)]
 mod tests {
     use std::sync::{
@@ -474,26 +432,6 @@ mod tests {
     };
 
     use super::*;
-
-    #[test]
-    fn a_backup_may_lie_in_a_folder_and_the_output_of_its_job_is_none() {
-        let dir = tempfile::tempdir().unwrap();
-        fs::create_dir(dir.path().join("monday")).unwrap();
-        for (name, size) in [("monday/a.db", 20_000), ("z.err", 20_000), ("z.db.gz", 20)] {
-            fs::write(dir.path().join(name), vec![0; size]).unwrap();
-        }
-        assert_eq!(newest_backup(dir.path()).newest.unwrap().0, "monday/a.db");
-    }
-
-    #[test]
-    fn a_file_from_the_future_does_not_hide_an_old_backup() {
-        let (dir, year) = (tempfile::tempdir().unwrap(), Duration::from_hours(365 * 24));
-        for (name, time) in [("old.db", SystemTime::now() - year), ("future.db", SystemTime::now() + year)] {
-            let file = fs::File::create(dir.path().join(name)).unwrap();
-            file.set_len(20_000).and_then(|()| file.set_modified(time)).unwrap();
-        }
-        assert_eq!(newest_backup(dir.path()).newest.unwrap().0, "old.db");
-    }
 
     /// Starts a server with this metrics page. It answers other requests with an empty object.
     async fn serve(metrics: String) -> String {

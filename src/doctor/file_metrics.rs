@@ -9,7 +9,7 @@ use std::{
 
 use prometheus::{GaugeVec, IntGaugeVec, Opts, Registry};
 
-use super::{certificate_files::CertificateFiles, facts::newest_backup};
+use super::{backups::newest_backup, certificate_files::CertificateFiles};
 
 /// The metric with the time of the newest backup. 0 means that the folder has none.
 pub(super) const NEWEST_BACKUP: &str = "forebay_newest_backup_timestamp_seconds";

@@ -18,6 +18,7 @@ mod pages;
 mod peers;
 mod proxies;
 mod quotas;
+mod restores;
 mod rights;
 mod role;
 mod samples;

@@ -136,7 +136,25 @@ pub(super) fn members(facts: &Facts) -> Vec<Finding> {
     }));
     findings.extend(leader(facts));
     findings.extend(quorum(facts));
+    findings.extend(divergence(facts));
     findings
+}
+
+/// Checks that members have the same revision after the same entry.
+fn divergence(facts: &Facts) -> Option<Finding> {
+    let resting = || statuses(facts).filter(|(_, status)| status.is_at_rest && status.applied > 0);
+    resting().find_map(|(endpoint, status)| {
+        let (other_endpoint, other) = resting().find(|(_, other)| {
+            (other.cluster_id, other.applied) == (status.cluster_id, status.applied)
+                && other.revision != status.revision
+        })?;
+        let evidence = format!(
+            "members have different data: after entry {}, {} is at revision {}, but {} at {}. A restore from different \
+             snapshots causes that; stop the member that is wrong, and repair it with `forebay utl heal --force`",
+            status.applied, endpoint.url, status.revision, other_endpoint.url, other.revision
+        );
+        Some(fail("revisions", evidence, ctl(facts, "endpoint hashkv --cluster -w table")))
+    })
 }
 
 /// Returns the URL of an endpoint whose JSON API the doctor cannot use, and the reason.

@@ -403,21 +403,27 @@ pub(super) fn backups(facts: &Facts) -> Finding {
     let first = first.map_or("127.0.0.1:2379", |endpoint| endpoint.url.as_str());
     let save = |dir: &str| {
         let save = facts.access.ctl(first, r#"snapshot save "$file""#);
-        let (dir, status) = (shell(dir), r#"forebay utl snapshot status "$file" -w table"#);
-        format!("file={dir}/$(date +%F-%H%M).db; mkdir -p {dir} && {save} && {status}")
+        let (dir, verify) = (shell(dir), r#"forebay utl snapshot verify "$file""#);
+        format!("file={dir}/$(date +%F-%H%M).db; mkdir -p {dir} && {save} && {verify}")
     };
     let judged = |dir: &str, age: Duration, evidence: String| {
         if age > BACKUP_AGE_MAX { warn("backups", evidence, save(dir)) } else { pass("backups", evidence) }
     };
     if let Some(backup) = &facts.backups {
         let dir = backup.dir.display().to_string();
-        return match &backup.newest {
-            None => fail("backups", format!("{dir} contains no backup that is dated in the past"), save(&dir)),
-            Some((name, age, size)) => judged(
-                &dir,
-                *age,
-                format!("the newest is {name}, {} old, {}", format_duration(*age), bytes(*size as f64)),
-            ),
+        let cut_off = backup.cut_off.as_ref().map(|name| format!("{name} is incomplete"));
+        let Some((name, age, size)) = &backup.newest else {
+            let evidence = match (cut_off, &backup.unread) {
+                (Some(cut_off), _) => format!("{cut_off}, and {dir} contains no other backup"),
+                (None, Some(why)) => format!("cannot read {dir}: {why}"),
+                (None, None) => format!("{dir} contains no backup that is dated in the past"),
+            };
+            return fail("backups", evidence, save(&dir));
+        };
+        let newest = format!("{name}, {} old, {}", format_duration(*age), bytes(*size as f64));
+        return match cut_off {
+            Some(cut_off) => warn("backups", format!("{cut_off}; the newest other backup is {newest}"), save(&dir)),
+            None => judged(&dir, *age, format!("the newest is {newest}")),
         };
     }
     // Processes with --backups report the time of the newest file.

@@ -5,8 +5,9 @@ use serde_json::json;
 
 use super::*;
 use crate::doctor::{
+    backups::Backup,
     data_dir::DataDir,
-    facts::{Alarm, Backup, Member},
+    facts::{Alarm, Member},
     log::LogSummary,
     machine::Machine,
     metrics_page::MetricsPage,
@@ -88,6 +89,25 @@ fn a_healthy_cluster_passes_all_checks_in_order() {
         "backups", "policy",
     ];
     assert_eq!(order, wanted);
+}
+
+#[test]
+fn members_at_rest_must_have_the_same_revision_after_the_same_entry() {
+    let is_reported = |change: fn(&mut Status)| {
+        let mut facts = healthy_cluster();
+        facts
+            .endpoints
+            .iter_mut()
+            .flat_map(|endpoint| &mut endpoint.status)
+            .for_each(|status| status.is_at_rest = true);
+        change(status(&mut facts));
+        examine(&facts).iter().any(|finding| finding.check == "revisions" && finding.verdict == CheckStatus::Fail)
+    };
+    assert!(is_reported(|status| status.revision = 89));
+    assert!(!is_reported(|_| {}));
+    assert!(!is_reported(|status| (status.revision, status.applied) = (89, 99)));
+    assert!(!is_reported(|status| (status.revision, status.is_at_rest) = (89, false)));
+    assert!(!is_reported(|status| (status.revision, status.cluster_id) = (89, 7)));
 }
 
 #[test]
@@ -591,11 +611,18 @@ fn logs_backups_and_policies_are_judged() {
         verdict("log", log(LogSummary { unread: Some("no such file".into()), ..LogSummary::default() })),
         CheckStatus::Fail
     );
-    let backup = |newest| move |facts: &mut Facts| facts.backups = Some(Backup { dir: PathBuf::from("/b"), newest });
+    let backup = |newest| move |facts: &mut Facts| facts.backups = Some(Backup { newest, ..Backup::default() });
     assert_eq!(verdict("backups", backup(None)), CheckStatus::Fail);
     let aged = |hours: u64| Some(("a.db".to_owned(), Duration::from_secs(hours * 3600), 9));
     assert_eq!(verdict("backups", backup(aged(72))), CheckStatus::Warn);
     assert_eq!(verdict("backups", backup(aged(2))), CheckStatus::Pass);
+    for (newest, status) in [(aged(2), CheckStatus::Warn), (None, CheckStatus::Fail)] {
+        let backup = Backup { newest, cut_off: Some("b.db".to_owned()), ..Backup::default() };
+        let finding = found("backups", |facts| facts.backups = Some(backup));
+        assert!(finding.verdict == status && finding.evidence.contains("b.db is incomplete"), "{finding:?}");
+    }
+    let closed = Backup { unread: Some("Permission denied".to_owned()), ..Backup::default() };
+    assert!(found("backups", |facts| facts.backups = Some(closed)).evidence.ends_with("Permission denied"));
     let reported = |hours: u64| {
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).expect("after 1970").as_secs();
         let written = if hours == 0 { 0 } else { now - hours * 3600 };
