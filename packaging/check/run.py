@@ -203,7 +203,12 @@ def debian_package(root: Root, first: pathlib.Path, second: pathlib.Path) -> Non
         served("debian")
         # As apt does, which removes packages first that cannot stay.
         root.run("dpkg", "--remove", "etcd-server", "etcd-client")
-    install(first)
+    root.run("groupadd", "forebay")
+    shutil.copy(first, root.path / "tmp/package.deb")
+    root.run("dpkg", "--unpack", "/tmp/package.deb")
+    if root.run("sh", "-c", "dpkg-query --control-path etcd-server postrm 2>/dev/null || :").strip():
+        fail("after an interrupted installation, a purge of etcd-server would delete the data")
+    root.run("dpkg", "--configure", "forebay")
     served("first")
     install(second)
     served("upgraded")
