@@ -15,6 +15,7 @@ use forebay_policies::{
     accounting::{Accounting, RequestSums},
     prefix,
 };
+use forebay_proto::KeyRange;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::{task, time::Instant};
 use tonic::Code;
@@ -47,6 +48,20 @@ const ACCOUNT_DEPTH: u8 = 4;
 /// added so that the accounting agrees with the bytes on the wire.
 const HTTP2_OVERHEAD_BYTES: u64 = 87;
 
+/// An open stream is added to the accounting with its first data after this time, or when it has sent so many bytes.
+/// Counting each message would slow watches down.
+const STREAM_COUNT_INTERVAL: Duration = Duration::from_secs(1);
+const STREAM_UNCOUNTED_BYTES_MAX: u64 = 64 << 10;
+
+/// A stream that is open.
+#[derive(Clone, Copy)]
+pub(crate) struct OpenStream {
+    id: StreamId,
+    /// The part of its responses that the accounting has, and the time of the last addition.
+    counted: ActualCost,
+    counted_at: Instant,
+}
+
 /// The outcome of an admitted call.
 pub(crate) struct CallEnd<'a> {
     pub(crate) began: std::time::Instant,
@@ -60,7 +75,7 @@ pub(crate) struct CallEnd<'a> {
     /// The refusal, if a lower layer of the gateway refused the call.
     pub(crate) refusal: Option<&'a RefusalReport>,
     /// The result of [`Reporter::report_open_stream`], if the call is a stream.
-    pub(crate) stream: Option<StreamId>,
+    pub(crate) stream: Option<OpenStream>,
 }
 
 /// The receiver of all reports.
@@ -94,8 +109,21 @@ impl Reporter {
     }
 
     /// Reports a stream that was admitted.
-    pub(crate) fn report_open_stream(&self, admitted: &AdmittedRequest, began: Instant) -> StreamId {
-        self.recorder.open(&traffic_entry(admitted, &admitted.request()), began.into_std())
+    pub(crate) fn report_open_stream(&self, admitted: &AdmittedRequest, began: Instant) -> OpenStream {
+        let id = self.recorder.open(&traffic_entry(admitted, &admitted.request()), began.into_std());
+        OpenStream { id, counted: ActualCost::default(), counted_at: began }
+    }
+
+    /// Reports all that an open stream has sent so far.
+    pub(crate) fn report_stream_data(&self, admitted: &AdmittedRequest, stream: &mut OpenStream, sent: ActualCost) {
+        let (objects, bytes) = (sent.objects - stream.counted.objects, sent.bytes - stream.counted.bytes);
+        let now = Instant::now();
+        if bytes < STREAM_UNCOUNTED_BYTES_MAX && now < stream.counted_at + STREAM_COUNT_INTERVAL {
+            return;
+        }
+        (stream.counted, stream.counted_at) = (sent, now);
+        let sums = RequestSums { objects, bytes, ..RequestSums::default() };
+        self.count(&admitted.policy.policy, &admitted.request(), sums, None);
     }
 
     /// Reports an admitted call that has ended.
@@ -111,9 +139,11 @@ impl Reporter {
         };
         // The lifetime of a stream and the wait for a lock say nothing about speed.
         let latency = Some(duration).filter(|_| stream.is_none() && !request.rpc.waits_for_clients());
-        self.count(&admitted.policy.policy, request, sums, latency);
+        let counted = stream.map(|stream| stream.counted).unwrap_or_default();
+        let rest = RequestSums { objects: sums.objects - counted.objects, bytes: sums.bytes - counted.bytes, ..sums };
+        self.count(&admitted.policy.policy, request, rest, latency);
         match stream {
-            Some(stream) => self.recorder.close(stream, ended, actual),
+            Some(stream) => self.recorder.close(stream.id, ended, actual),
             None => {
                 let outcome = match refusal {
                     Some(report) => TrafficOutcome::Refused { by: &report.rule, reason: &report.reason },
@@ -127,7 +157,7 @@ impl Reporter {
         self.tap.publish(|| tap::event(admitted, sums, duration, code, is_unserved, refusal, count));
         if let Some(report) = refusal {
             let client = admitted.client.name(&admitted.policy.policy.identity);
-            self.report_refusal(client, admitted.rpc, admitted.key(), report);
+            self.report_refusal(client, admitted.rpc, request.keys, report);
         }
         if latency.is_some_and(|latency| latency >= self.slow) {
             self.log_slow_request(admitted, sums, duration, code);
@@ -137,9 +167,9 @@ impl Reporter {
     /// Adds a request to the accounting.
     fn count(&self, policy: &Policy, request: &Request<'_>, sums: RequestSums, duration: Option<Duration>) {
         let name = request.client.name(&policy.identity);
-        let folder = prefix::folder(request.key(), ACCOUNT_DEPTH);
+        let folder = prefix::reported(request.keys, ACCOUNT_DEPTH);
         let bytes = if sums.refused > 0 { sums.bytes } else { sums.bytes.max(request.scanned.bytes) };
-        let sums = RequestSums { bytes: bytes + HTTP2_OVERHEAD_BYTES, ..sums };
+        let sums = RequestSums { bytes: bytes + sums.requests * HTTP2_OVERHEAD_BYTES, ..sums };
         self.accounting.lock().record(name, folder, request.rpc, sums, duration);
     }
 
@@ -155,7 +185,7 @@ impl Reporter {
         if let Some(report) = report {
             let outcome = TrafficOutcome::Refused { by: &report.rule, reason: &report.reason };
             self.recorder.add(&traffic_entry(admitted, request), began.into_std(), Duration::ZERO, outcome);
-            self.report_refusal(admitted.client.name(&policy.identity), admitted.rpc, admitted.key(), &report);
+            self.report_refusal(admitted.client.name(&policy.identity), admitted.rpc, request.keys, &report);
         }
         response
     }
@@ -164,7 +194,7 @@ impl Reporter {
     pub(crate) fn report_refused_watcher(&self, policy: &Policy, request: &Request<'_>, report: &RefusalReport) {
         let sums = RequestSums { requests: 1, bytes: request.bytes, refused: 1, ..RequestSums::default() };
         self.count(policy, request, sums, None);
-        self.report_refusal(request.client.name(&policy.identity), request.rpc, request.key(), report);
+        self.report_refusal(request.client.name(&policy.identity), request.rpc, request.keys, report);
     }
 
     /// Reports a create request in a Watch stream that begins to wait for a rate. Its client sees only silence.
@@ -174,7 +204,7 @@ impl Reporter {
         if wait >= self.slow {
             tracing::warn!(
                 client = %request.client.name(&policy.identity),
-                prefix = %prefix::folder(request.key(), ACCOUNT_DEPTH).escape_ascii(),
+                prefix = %prefix::reported(request.keys, ACCOUNT_DEPTH).escape_ascii(),
                 rule,
                 rate_wait_ms = wait.as_millis() as u64,
                 "a new watcher waits for the rate of its rule"
@@ -183,9 +213,9 @@ impl Reporter {
     }
 
     /// Counts and logs a refusal. This is called once for every refusal that a client receives.
-    pub(crate) fn report_refusal(&self, client: ClientName<'_>, rpc: Rpc, key: &[u8], report: &RefusalReport) {
+    pub(crate) fn report_refusal(&self, client: ClientName<'_>, rpc: Rpc, keys: &[KeyRange], report: &RefusalReport) {
         self.metrics.refused.with_label_values(&[&*report.rule, &*report.reason]).inc();
-        let folder = prefix::folder(key, ACCOUNT_DEPTH);
+        let folder = prefix::reported(keys, ACCOUNT_DEPTH);
         self.accounting.lock().record_refusal(client, folder, rpc, &report.rule, report.retry_after);
         self.recent.lock().refused(client, rpc, folder, report);
         let client = client.to_string();
@@ -217,7 +247,7 @@ impl Reporter {
         tracing::warn!(
             client = %admitted.client.name(&policy.identity),
             rpc = %admitted.rpc,
-            prefix = %prefix::folder(admitted.key(), ACCOUNT_DEPTH).escape_ascii(),
+            prefix = %prefix::reported(admitted.request().keys, ACCOUNT_DEPTH).escape_ascii(),
             rule = policy.rule(admitted.class.rule).name,
             took_ms = milliseconds(duration),
             rate_wait_ms = milliseconds(admitted.waits.rate_waited()),

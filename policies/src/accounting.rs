@@ -28,6 +28,11 @@ pub struct RequestSums {
 }
 
 impl RequestSums {
+    /// Returns true if nothing has happened. An open stream has bytes, but no requests.
+    pub fn is_empty(self) -> bool {
+        self.requests == 0 && self.bytes == 0
+    }
+
     fn add(&mut self, other: RequestSums) {
         self.requests += other.requests;
         self.objects += other.objects;

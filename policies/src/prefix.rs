@@ -19,6 +19,24 @@ pub fn folder(key: &[u8], depth: u8) -> &[u8] {
     &key[..end]
 }
 
+/// The prefix under which reports show a request: the [`folder`] of its first key. A list of a prefix without a slash
+/// has that prefix.
+///
+/// ```
+/// use forebay_policies::prefix;
+/// use forebay_proto::KeyRange;
+/// assert_eq!(prefix::reported(&[prefix::range(b"/app/web")], 4), b"/app/");
+/// assert_eq!(prefix::reported(&[prefix::range(b"traefik")], 4), b"traefik");
+/// assert_eq!(prefix::reported(&[KeyRange::Key("traefik".into())], 4), b"");
+/// ```
+pub fn reported(keys: &[KeyRange], depth: u8) -> &[u8] {
+    let Some(first) = keys.first() else { return &[] };
+    match (folder(first.start(), depth), first) {
+        ([], KeyRange::Range(start, end)) if *end == prefix_end(start) => start,
+        (folder, _) => folder,
+    }
+}
+
 /// The key up to and including its last slash.
 pub fn parent(key: &[u8]) -> &[u8] {
     let end = key.iter().rposition(|byte| *byte == b'/').map_or(0, |at| at + 1);

@@ -147,7 +147,7 @@ fn top_table(top: &Top, arguments: &Arguments) -> Table {
         refused_by: None,
         retry_after_millis: None,
     };
-    rows.extend((top.other.requests > 0).then_some(other));
+    rows.extend((top.other.requests > 0 || top.other.bytes > 0).then_some(other));
     for row in &rows {
         let per = |part: u64, whole: u64| part as f64 / whole.max(1) as f64;
         let milliseconds =
@@ -157,7 +157,8 @@ fn top_table(top: &Top, arguments: &Arguments) -> Table {
             row.prefix.clone(),
             row.rpc.clone(),
             count(row.sums.requests as f64 / seconds),
-            count(per(row.sums.objects, row.sums.requests)),
+            // An open stream counts as a request only when it ends.
+            if row.sums.requests > 0 { count(per(row.sums.objects, row.sums.requests)) } else { "-".to_owned() },
             bytes(per(row.sums.bytes, row.sums.objects.max(row.sums.requests))),
             bytes(row.sums.bytes as f64 / seconds),
             format!("{:.0}", per(row.sums.bytes, top.all.bytes) * 100.0),

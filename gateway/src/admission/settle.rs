@@ -25,10 +25,10 @@ use super::{
 };
 use crate::{
     clock::now,
-    reporting::{CallEnd, traffic_recorder::StreamId},
+    reporting::{CallEnd, OpenStream},
     request::{admitted::AdmittedRequest, call::CallFailure},
     response::{
-        counter::{self, ResponseCounter},
+        counter::{self, ResponseCounter, ResponseCounts},
         status,
     },
 };
@@ -50,7 +50,7 @@ pub(super) struct AdmittedCall<S: Deref<Target = AdmissionState> = Arc<Admission
     namespace: Option<ClientNamespace>,
     began: Instant,
     /// The record of a stream that is open.
-    stream: Option<StreamId>,
+    stream: Option<OpenStream>,
     counter: ResponseCounter,
     /// True if the call was forwarded to the upstream.
     forwarded: bool,
@@ -229,6 +229,10 @@ impl<S: Deref<Target = AdmissionState>> AdmittedCall<S> {
     /// Counts a piece of the response.
     pub(super) fn count_data(&mut self, data: &[u8]) {
         self.counter.read(data);
+        if let Some(stream) = &mut self.stream {
+            let ResponseCounts { objects, bytes, .. } = self.counter.counted();
+            self.shared.reporter.report_stream_data(&self.admitted, stream, ActualCost { objects, bytes });
+        }
     }
 
     /// Reads the status from the trailers of the response.

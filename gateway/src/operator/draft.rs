@@ -42,6 +42,9 @@ impl AdmissionState {
                 row.client == client && row.rpc.name() == rpc && row.prefix.escape_ascii().to_string() == prefix
             });
             let row = row.ok_or("this client is gone from the list")?;
+            if row.rpc.work() == Work::Stream && row.last.requests == 0 {
+                return Err("this is the data of streams that are open, and a rule limits only new ones".to_owned());
+            }
             let served = row.last.requests.saturating_sub(row.last.refused);
             let requests = served.max(1);
             Traffic {

@@ -40,7 +40,7 @@ impl AdmissionState {
                 "loadBytesPerSecond": sums.bytes as f64 / seconds,
             })
         };
-        let rows = accounting.rows().iter().filter(|row| row.last.requests > 0).map(|row| {
+        let rows = accounting.rows().iter().filter(|row| !row.last.is_empty()).map(|row| {
             let micros = |share| row.latency.quantile(share).map(|latency| latency.as_micros() as u64);
             let mut shown = sums(row.last);
             shown["client"] = row.client.as_str().into();

@@ -128,7 +128,7 @@ impl TopClientsCollector {
         let mut other = RequestSums::default();
         {
             let accounting = self.shared.reporter.accounting.lock();
-            for row in accounting.rows().iter().filter(|row| row.last.requests > 0) {
+            for row in accounting.rows().iter().filter(|row| !row.last.is_empty()) {
                 add(clients.entry(row.client.clone()).or_default(), row.last);
                 add(prefixes.entry(row.prefix.clone()).or_default(), row.last);
             }

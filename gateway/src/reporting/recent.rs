@@ -96,7 +96,7 @@ fn now() -> u64 {
 impl ClientLoads {
     /// Adds the last window of these rows.
     pub(crate) fn add(&mut self, rows: &[AccountingRow]) {
-        for row in rows.iter().filter(|row| row.last.requests > 0) {
+        for row in rows.iter().filter(|row| !row.last.is_empty()) {
             if let Some(bytes) = self.0.get_mut(&row.client) {
                 *bytes += row.last.bytes;
             } else {

@@ -161,7 +161,7 @@ impl PolicyComparison {
         for (request, treatment) in recording.requests.iter().zip(treatments) {
             let client = clients.of[request.shape as usize];
             let shape = recording.shape(request);
-            let folder = prefix::folder(shape.request(0).key(), PREFIX_DEPTH);
+            let folder = prefix::reported(&shape.keys, PREFIX_DEPTH);
             let mut refused = |by, reason, is_shadow, is_now| {
                 let sums = refusals.entry((client, by, reason, is_shadow)).or_default().entry((shape.rpc, folder));
                 sums.or_insert_with(|| RefusalSums::new(request)).add(request, is_now);

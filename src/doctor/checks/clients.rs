@@ -171,10 +171,10 @@ fn load_at(facts: &Facts, endpoint: &Endpoint, top: &serde_json::Value) -> Findi
     let text = |key: &str| row[key].as_str().unwrap_or_default();
     let share = row["bytes"].as_f64().unwrap_or(0.0) / top["all"]["bytes"].as_f64().unwrap_or(1.0).max(1.0) * 100.0;
     let evidence = format!(
-        "the heaviest client is {} with {} of {}: {}/s, {share:.0} % of all load; {refused} of {all} requests refused",
+        "the heaviest client is {} with {}{}: {}/s, {share:.0} % of all load; {refused} of {all} requests refused",
         text("client"),
         text("rpc"),
-        Some(text("prefix")).filter(|prefix| !prefix.is_empty()).unwrap_or("keys without a prefix"),
+        if text("prefix").is_empty() { String::new() } else { format!(" of {}", text("prefix")) },
         bytes(row["loadBytesPerSecond"].as_f64().unwrap_or(0.0)),
     );
     if refused * 20 > all {

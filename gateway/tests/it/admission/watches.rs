@@ -262,3 +262,26 @@ async fn a_new_rule_for_an_agent_applies_to_the_new_watchers_of_an_open_stream()
     assert_eq!([client.create().await.canceled, client.create().await.canceled], [false, true]);
     assert_eq!(setup.metric_of("forebay_admission_admitted_total", "ci"), 1.0);
 }
+
+#[tokio::test(start_paused = true)]
+async fn top_counts_the_bytes_of_a_stream_once_and_while_it_is_open() {
+    let setup = Setup::new(Store::default(), Policy::builtin());
+    let requests_and_bytes_after = async |seconds| {
+        let _ = time::timeout(Duration::from_secs(seconds), setup.gateway.admission().run(None)).await;
+        let top = super::page(&setup.gateway, "top").await.collect().await.unwrap().to_bytes();
+        let top: serde_json::Value = serde_json::from_slice(&top).unwrap();
+        let row = top["rows"].as_array().unwrap().iter().find(|row| row["rpc"] == "Watch");
+        row.map(|row| (row["requests"].as_u64().unwrap(), row["bytes"].as_u64().unwrap()))
+    };
+    let mut stream = WatchClient::open(&setup).await;
+    let mut sent = stream.next().await.encoded_len() + 5;
+    for _ in 0..20 {
+        time::sleep(Duration::from_secs(2)).await;
+        sent += stream.create().await.encoded_len() + 5;
+    }
+    assert_eq!(requests_and_bytes_after(5).await, Some((0, sent as u64)));
+    assert_eq!(requests_and_bytes_after(20).await, None);
+    drop(stream);
+    let (requests, bytes) = requests_and_bytes_after(5).await.unwrap();
+    assert!(requests == 1 && bytes < 100, "{requests} requests, {bytes} bytes");
+}
