@@ -4,6 +4,7 @@ use std::{cell::Cell, rc::Rc, time::Duration};
 
 use bytes::Bytes;
 use forebay_proto::{
+    Error as Known,
     etcdserverpb::{
         DeleteRangeRequest, PutRequest, RangeRequest, RangeResponse, RequestOp, ResponseHeader, TxnRequest,
         WatchCreateRequest, WatchResponse, request_op::Request,
@@ -29,6 +30,8 @@ const PAGE: i64 = 1000;
 const PAGES_AHEAD: usize = 1024;
 /// Interval at which the number of copied keys is printed.
 const REPORT: Duration = Duration::from_secs(30);
+/// Pause before the source is asked again for its revision.
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 /// The source or the destination.
 struct MirrorEnd {
@@ -59,7 +62,10 @@ impl MirrorEnd {
         } else {
             return Ok(());
         };
-        Err(Error::Local(format!("the {} {change}; empty the destination's prefix, and start again", self.name)))
+        Err(Error::Local(format!(
+            "the {} {change}; save the writes that only one side has, before you copy again into an empty prefix",
+            self.name
+        )))
     }
 }
 
@@ -199,7 +205,14 @@ impl Mirror {
         if message.header.is_none_or(|header| header.revision >= self.source.revision.get()) {
             self.source.check(message.header)?;
         } else if message.created {
-            self.read(RangeRequest { key: self.range().0, count_only: true, ..RangeRequest::default() }).await?;
+            let ask = RangeRequest { key: self.range().0, count_only: true, ..RangeRequest::default() };
+            while let Err(error) = self.read(ask.clone()).await {
+                // Like the watch, this read outlasts an outage of the source.
+                if !error.is_unavailable() && !error.is(Known::TooManyRequests) {
+                    return Err(error);
+                }
+                tokio::time::sleep(RETRY_PAUSE).await;
+            }
         }
         Ok(())
     }
@@ -232,7 +245,7 @@ impl Mirror {
                     let written = written.inspect_err(|_| {
                         let revision = revision(&same[0]);
                         screen::print_error(&format!(
-                            "a write to the destination failed; continue with --rev {revision}"
+                            "a write to the destination failed; unless it is restored, continue with --rev {revision}"
                         ));
                     })?;
                     self.destination.check(written.header)?;
