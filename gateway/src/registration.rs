@@ -116,7 +116,7 @@ impl Registrar {
     /// Does one round. `used_lease` is the lease with which the key was written last.
     async fn refresh(&self, used_lease: &mut Option<i64>) -> Result<(), Status> {
         // A full upstream grants no lease, but still shows which other gateways run.
-        let lease = self.live_lease().await;
+        let registered = self.register(used_lease).await;
         let folder = format!("{}/", self.registration.prefix);
         let KeyRange::Range(key, range_end) = prefix::range(folder.as_bytes()) else {
             unreachable!("a prefix that ends with a slash has a range end")
@@ -126,14 +126,23 @@ impl Registrar {
             self.gateway_client.unary::<RangeResponse>("/etcdserverpb.KV/Range", &range, REQUEST_TIMEOUT).await?;
         self.client_urls.store(self.registration.urls(&listed.kvs).into());
         // Another gateway with the same address takes the key over, and deletes it when it stops.
-        let (lease, own_key) = (lease?, self.registration.key());
-        if *used_lease != Some(lease) || listed.kvs.iter().all(|kv| kv.key != own_key) {
+        let (lease, own_key) = (registered?, self.registration.key());
+        if listed.kvs.iter().all(|kv| kv.key != own_key) {
+            self.put_key(lease).await?;
+        }
+        Ok(())
+    }
+
+    /// Writes the gateway's key if its lease is not `used_lease` yet. Returns the lease.
+    async fn register(&self, used_lease: &mut Option<i64>) -> Result<i64, Status> {
+        let lease = self.live_lease().await?;
+        if *used_lease != Some(lease) {
             self.put_key(lease).await?;
             *used_lease = Some(lease);
             let Registration { address, ttl, .. } = &self.registration;
             tracing::info!(addr = address, lease_ttl = ttl.as_secs(), "registered session with lease");
         }
-        Ok(())
+        Ok(lease)
     }
 
     /// Renews the lease, or gets a new one if there is none.

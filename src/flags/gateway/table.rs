@@ -28,7 +28,7 @@ pub fn flags() -> Vec<Flag<GatewaySettings>> {
         flag(UPSTREAM, "keepalive-time", Slot::Duration(|s| &mut s.keepalive_time), "How often a connection is pinged; 6s at least, or etcd drops it."),
         flag(UPSTREAM, "keepalive-timeout", Slot::Duration(|s| &mut s.keepalive_timeout), "How long a ping may go unanswered."),
         flag(CLIENTS, "listen-client-urls", Urls(|s| &mut s.listen_client_urls), "URLs where clients connect, for gRPC and JSON."),
-        flag(CLIENTS, "advertise-client-urls", Urls(|s| &mut s.advertise_client_urls), "URLs in the member list, where clients reach the gateway; with several gateways, those of all. Default: the listen URL, unless it means all interfaces."),
+        flag(CLIENTS, "advertise-client-urls", Urls(|s| &mut s.advertise_client_urls), "URLs in the member list, where clients reach the gateway; those of all gateways, unless --resolver-prefix finds the others. Default: the listen URL, unless it means all interfaces."),
         flag(CLIENTS, "member-list", Choice(|s| &mut s.member_list, &[MEMBER_LIST_GATEWAY, "members"]), "Which URLs the member list shows. With the gateway's own, clients that sync their endpoints stay with the gateway."),
         flag(CLIENTS, "resolver-prefix", Text(|s| &mut s.resolver_prefix), "Register below this prefix in the upstream, as etcd's grpc-proxy does. Clients that resolve names through etcd then find the gateway, and the member list shows all registered gateways."),
         flag(CLIENTS, "resolver-ttl", Int(|s| &mut s.resolver_ttl), "Seconds for which the registration outlives the gateway; use with --resolver-prefix."),
