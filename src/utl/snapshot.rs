@@ -142,8 +142,8 @@ fn restore(args: &[String], out: Out<'_>) -> CommandResult {
         restored.cluster_id,
         restored.revision
     )?;
-    if let [(name, urls)] = &restore.initial_cluster[..] {
-        let only = format!("{name} at {}", urls.join(","));
+    if settings.initial_cluster == RestoreSettings::default().initial_cluster {
+        let only = settings.initial_cluster;
         writeln!(
             out,
             "its only member is {only}; for several members, restore again with --name and --initial-cluster"

@@ -39,7 +39,7 @@ async fn a_member_that_was_restored_without_the_list_of_members_says_that_it_is_
     let dir = scratch.path();
     save_two_snapshots(dir);
     let restored = forebay(dir, "utl snapshot restore new.db --data-dir=m0").unwrap();
-    assert!(restored.contains("its only member is default at http://localhost:2380"), "{restored}");
+    assert!(restored.contains("its only member is default=http://localhost:2380"), "{restored}");
     let [(_, flags), _] = flags_of_two_members();
     Role::start_plain(dir, "server", &flags).wait_for_log("is a cluster of its own", 60).await;
 }
