@@ -310,9 +310,11 @@ async fn api(target: &Target, user: &str, endpoint: &mut Endpoint, reads: usize)
         }
     };
     let token = token.as_deref();
-    let response = target.post("/v3/maintenance/status", &json!({}), token).await?;
-    let (first, again) = (status(&response), target.post("/v3/maintenance/status", &json!({}), token).await);
-    let is_at_rest = first.index == first.applied && again.is_ok_and(|again| status(&again) == first);
+    let empty = json!({});
+    let ask_status = || target.post("/v3/maintenance/status", &empty, token);
+    let response = ask_status().await?;
+    let first = status(&response);
+    let is_at_rest = first.index == first.applied && ask_status().await.is_ok_and(|again| status(&again) == first);
     (endpoint.status, endpoint.alarms) = (Some(Status { is_at_rest, ..first }), alarms(&response));
     if response["isLearner"] == true {
         // A learner refuses the other calls.

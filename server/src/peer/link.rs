@@ -227,7 +227,7 @@ impl Link {
             let (began, url) = (Instant::now(), link.url());
             let sent = tokio::select! {
                 sent = post_snapshot(&link, &url, message, db) => sent,
-                // Whatever listens at the former URL may never respond.
+                // The process at the former URL may never respond.
                 () = link.url_removed(&url) => Err(ClientError::Connection("the member's URL has changed".into())),
             };
             let arrived = match sent {

@@ -202,9 +202,10 @@ fn complete(s: &mut GatewaySettings, has_urls: bool, notices: &mut Vec<Notice>) 
         Some("") => "members".clone_into(&mut s.member_list),
         Some(given) => {
             let listen_port = s.listen_client_urls.first().and_then(Url::port).unwrap_or_default();
-            let urls = given.split(',').map(|text| url("advertise-client-url", &with_port(text.trim(), listen_port)));
+            let addresses: Vec<String> = given.split(',').map(|text| with_port(text.trim(), listen_port)).collect();
+            let urls = addresses.iter().map(|address| url("advertise-client-url", address));
             s.advertise_client_urls = urls.collect::<Result<_, _>>()?;
-            s.registered_address = with_port(given.split(',').next().unwrap_or_default().trim(), listen_port);
+            s.registered_address.clone_from(&addresses[0]);
         }
     }
     if s.keepalive_time < KEEPALIVE_MIN {
