@@ -16,13 +16,17 @@ pub(super) const SLICE_REVISIONS_MAX: usize = 1000;
 /// gets more responses than from etcd only if a thousand revisions are larger than this.
 const SLICE_BYTES_MAX: usize = 16 << 20;
 
-/// Maximum number of bytes that all lagging watchers of a stream write in one round, not counting the last revision of
+/// The number of bytes that all lagging watchers of a stream share in one round, not counting the last revision of
 /// each. With a slow client, it limits how long the watchers wait for each other. It also applies to a single watcher
 /// that has fallen behind new events: etcd sends those one by one, and many clients accept only 4 MiB.
 const ROUND_BYTES_MAX: usize = 1 << 20;
 
 /// The same limit for [`super::HistoryAccess::Paced`]. A small slice blocks the thread for other calls only briefly.
 const PACED_BYTES_MAX: usize = 256 << 10;
+
+/// The smallest share of a round. Each slice first collects up to a thousand revisions, which would take much longer
+/// than sending it if thousands of watchers got one event each.
+const SHARE_BYTES_MIN: usize = 8 << 10;
 
 /// A slice without an event ends after this many changes, so that the watcher can try the keys of its range.
 const QUIET_SLICE_CHANGES: usize = 4096;
@@ -115,9 +119,9 @@ impl HistorySlice {
 /// `is_past` is true for events from before the watcher was created.
 pub(super) fn bytes_max(readers: usize, is_past: bool, is_paced: bool) -> usize {
     match readers {
-        _ if is_past && is_paced => (PACED_BYTES_MAX / readers).max(1),
+        _ if is_past && is_paced => (PACED_BYTES_MAX / readers).max(SHARE_BYTES_MIN),
         1 if is_past => SLICE_BYTES_MAX,
-        _ => (ROUND_BYTES_MAX / readers).max(1),
+        _ => (ROUND_BYTES_MAX / readers).max(SHARE_BYTES_MIN),
     }
 }
 

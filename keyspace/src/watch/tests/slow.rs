@@ -38,6 +38,24 @@ fn b08_a_stream_with_a_full_queue_reads_the_history_and_loses_nothing() {
 }
 
 #[test]
+fn thousands_of_lagging_watchers_get_several_events_in_each_response() {
+    let world = World::new();
+    let mut client = world.open();
+    let (watchers, last) = (2_000, 31);
+    for _ in 2..=last {
+        world.put("a", &"v".repeat(500));
+    }
+    for _ in 0..watchers {
+        client.create(WatchCreateRequest { start_revision: 2, ..on_key("a") });
+    }
+    let mut responses = client.read();
+    responses.retain(|response| !response.created);
+    assert!(responses.len() <= 3 * watchers, "{} responses", responses.len());
+    responses.sort_by_key(|response| response.watch_id);
+    assert_eq!(revisions(&responses), Vec::from_iter(2..=last).repeat(watchers));
+}
+
+#[test]
 fn a_queue_is_bounded_in_bytes_but_takes_one_large_item() {
     let world = World::new();
     let mut client = world.open();
