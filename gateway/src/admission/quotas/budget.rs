@@ -1,7 +1,7 @@
 //! A budget: a prefix, and the number of objects that may exist under it.
 
 use std::{
-    collections::{HashMap, HashSet},
+    collections::{BTreeMap, HashMap, HashSet},
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
@@ -10,7 +10,7 @@ use std::{
 };
 
 use bytes::{BufMut as _, Bytes, BytesMut};
-use forebay_policies::{Policy, Quota, prefix};
+use forebay_policies::{Quota, prefix};
 use forebay_proto::{KeyRange, own_keys::QUOTA_GUARDS};
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -246,7 +246,7 @@ impl ObjectBudget {
 /// The budgets that are in use, by quota and prefix. A budget can be counted again at any time, so unused ones are
 /// dropped.
 #[derive(Default)]
-pub(in crate::admission) struct ObjectBudgets(Mutex<HashMap<BudgetName, Arc<ObjectBudget>>>);
+pub(in crate::admission) struct ObjectBudgets(Mutex<BTreeMap<BudgetName, Arc<ObjectBudget>>>);
 
 /// The name of a quota, and the prefix of one of its budgets.
 type BudgetName = (Arc<str>, Bytes);
@@ -255,9 +255,9 @@ type BudgetName = (Arc<str>, Bytes);
 const BUDGETS_MAX: usize = 10_000;
 
 /// Drops the emptier half of the unused budgets. The operator needs to see the full ones.
-fn drop_emptiest(budgets: &mut HashMap<BudgetName, Arc<ObjectBudget>>) {
+fn drop_emptiest(budgets: &mut BTreeMap<BudgetName, Arc<ObjectBudget>>) {
     let share = |budget: &ObjectBudget| budget.known().unwrap_or(0) as f64 / budget.limit.max(1) as f64;
-    let unused = budgets.extract_if(|_, budget| Arc::strong_count(budget) == 1);
+    let unused = budgets.extract_if(.., |_, budget| Arc::strong_count(budget) == 1);
     let mut unused: Vec<_> = unused.map(|(name, budget)| (share(&budget), name, budget)).collect();
     unused.sort_unstable_by(|a, b| b.0.total_cmp(&a.0));
     unused.truncate(unused.len() / 2);
@@ -293,19 +293,22 @@ impl ObjectBudgets {
 
     /// Sets the budgets of a quota to 0, except those in `counted`.
     pub(super) fn empty_all_but(&self, quota: &Quota, counted: &HashSet<Bytes>) {
-        for ((name, prefix), budget) in &*self.0.lock() {
-            if **name == quota.name && !counted.contains(prefix) {
+        let (budgets, first) = (self.0.lock(), (Arc::from(quota.name.as_str()), Bytes::new()));
+        for ((_, prefix), budget) in budgets.range(first..).take_while(|((name, _), _)| **name == quota.name) {
+            if !counted.contains(prefix) {
                 budget.estimate(0);
             }
         }
     }
 
-    /// The last counts of the budgets in a policy.
-    pub(super) fn usage(&self, policy: &Policy) -> Vec<BudgetUsage> {
+    /// The last counts of the budgets of these quotas.
+    pub(super) fn usage<'q>(&self, quotas: impl Iterator<Item = &'q Quota>) -> Vec<BudgetUsage> {
+        let quotas: HashMap<&str, &Quota> = quotas.map(|quota| (quota.name.as_str(), quota)).collect();
         let budgets = self.0.lock();
         let usage = budgets.iter().filter_map(|((quota, prefix), budget)| {
-            let is_own = |own: &&Quota| own.name == **quota && own.budget(prefix) == Some(prefix);
-            let own = policy.quotas.iter().find(is_own).filter(|own| own.hard.objects == Some(budget.limit))?;
+            let is_current =
+                |own: &&&Quota| own.budget(prefix) == Some(prefix) && own.hard.objects == Some(budget.limit);
+            let own = quotas.get(&**quota).filter(is_current)?;
             // A quota for each folder can have any number of budgets, and most become empty over time. Empty ones are
             // left out.
             let used = budget.known().filter(|used| *used > 0 || own.per.is_none())?;

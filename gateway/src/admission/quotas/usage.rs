@@ -18,7 +18,10 @@ use forebay_proto::{
     methods::RANGE,
 };
 use futures::future::{join, join_all};
-use tokio::time::{self, Instant};
+use tokio::{
+    sync::Semaphore,
+    time::{self, Instant},
+};
 use tonic::Status;
 
 use super::{BudgetUsage, byte_quotas::own_byte_quotas, guard};
@@ -39,6 +42,8 @@ const BUDGETS_MAX: usize = 1_000;
 /// With more budgets, or more quotas, folders are counted in the mirror. For each one, the upstream would count all
 /// keys after it.
 const UPSTREAM_BUDGETS_MAX: usize = 20;
+/// Quotas that are counted in the mirror at once. Each takes a thread, and a policy may have a thousand.
+const COUNTING_THREADS_MAX: usize = 8;
 /// The longest pause between two attempts at a first count.
 const PAUSE_MAX: Duration = Duration::from_secs(600);
 
@@ -123,13 +128,10 @@ impl AdmissionState {
     /// The usage of all budgets, as last counted.
     pub(crate) fn known_usage(&self, policy: &Policy) -> Vec<BudgetUsage> {
         // The gateway's own count is outdated once the upstream has taken a quota over.
-        let is_own = |budget: &BudgetUsage| {
-            policy.quotas.iter().any(|quota| quota.name == *budget.quota && !self.upstream_quotas.holds(quota))
-        };
+        let own = policy.quotas.iter().filter(|quota| !self.upstream_quotas.holds(quota));
         self.budgets
-            .usage(policy)
+            .usage(own)
             .into_iter()
-            .filter(is_own)
             .chain(self.byte_counts.usage())
             .filter(|budget| !self.upstream_quotas.is_leftover(&budget.quota))
             .chain(self.upstream_quotas.usage())
@@ -182,8 +184,10 @@ impl AdmissionState {
     /// Counts the folders of a quota in the mirror. Returns false, and records nothing, if the mirror lacks them or has
     /// fewer than `folders_min`.
     async fn count_in_mirror(self: &Arc<Self>, quota: &Quota, limit: u64, folders_min: usize) -> bool {
-        let (shared, quota) = (self.clone(), quota.clone());
+        static THREADS: Semaphore = Semaphore::const_new(COUNTING_THREADS_MAX);
+        let (shared, quota, permit) = (self.clone(), quota.clone(), THREADS.acquire().await);
         let count = move || {
+            let _permit = permit;
             let folders = shared.mirrored_folders(&quota).filter(|folders| folders.len() >= folders_min);
             folders.map(|folders| shared.record_fullest(&quota, limit, folders)).is_some()
         };
