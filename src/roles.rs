@@ -281,7 +281,7 @@ async fn start_member(config: &ServerConfig) -> anyhow::Result<StartedMember> {
     member_config.force_new_cluster &= !restart::has_happened();
     if let Some(members) = discover::cluster(config).await? {
         member_config.initial_cluster = server_config::initial_cluster(members);
-        member_config.may_list_former_members = true;
+        member_config.is_listed_by_dns = true;
     }
     if config.memory_mlock {
         lock_memory()?;

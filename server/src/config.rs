@@ -39,8 +39,8 @@ pub struct Config {
     /// All members of the cluster by name, with their peer URLs, including this member. Used only while the member has
     /// no log. Empty for a cluster of this member alone.
     pub initial_cluster: Vec<(String, Vec<String>)>,
-    /// True if a running cluster may lack some of those members, as when the list is from DNS.
-    pub may_list_former_members: bool,
+    /// True if that list is from DNS, which may still have hosts that are no members.
+    pub is_listed_by_dns: bool,
     /// The state of that cluster: new, or running already.
     pub initial_state: InitialState,
     /// Turns the files of this member into a cluster with this member alone. The other members must be gone for good:
@@ -232,7 +232,7 @@ impl Default for Config {
             advertise_client_urls: vec!["http://localhost:2379".into()],
             advertise_peer_urls: vec!["http://localhost:2380".into()],
             initial_cluster: Vec::new(),
-            may_list_former_members: false,
+            is_listed_by_dns: false,
             initial_state: InitialState::New,
             force_new_cluster: false,
             strict_reconfig_check: true,

@@ -64,6 +64,12 @@ pub enum BootstrapError {
          docs/MEMBERS.md"
     )]
     MembersMismatch(String),
+    /// The SRV records lack a member of the running cluster, or the cluster lacks this member.
+    #[error(
+        "the SRV records do not match the running cluster: {0}; each member needs a record of its peer URL, and a new \
+         one needs `etcdctl member add` first"
+    )]
+    RecordsMismatch(String),
     /// The version of the running cluster is too old or too new.
     #[error("incompatible with current running cluster: its version is {0}; upgrade whichever is older")]
     Incompatible(String),
@@ -190,7 +196,7 @@ async fn found(
     members: Vec<MemberRecord>,
     own: MemberRecord,
 ) -> Result<BootstrapPlan, BootstrapError> {
-    let known = fetch_members(client, &members, own.id, config.bootstrap_timeout()).await;
+    let known = fetch_members(client, &members, own.id, None, config.bootstrap_timeout()).await;
     for member in known.map(|(_, members)| members).unwrap_or_default() {
         if member.id == own.id && !member.client_urls.is_empty() {
             return Err(BootstrapError::AlreadyBootstrapped(id_text(own.id)));
@@ -218,9 +224,11 @@ async fn join(
     listed: Vec<MemberRecord>,
     own: MemberRecord,
 ) -> Result<BootstrapPlan, BootstrapError> {
-    let fetched = fetch_members(client, &listed, own.id, MEMBERS_LIMIT).await;
+    // An old record may name a host that now belongs to another cluster.
+    let expected = config.is_listed_by_dns.then_some(&own);
+    let fetched = fetch_members(client, &listed, own.id, expected, MEMBERS_LIMIT).await;
     let (cluster_id, members) = fetched.map_err(|error| BootstrapError::Unreachable { reason: error.to_string() })?;
-    let member_id = match_members(&listed, &members, &own, config.may_list_former_members).await?;
+    let member_id = match_members(&listed, &members, &own, config.is_listed_by_dns).await?;
     check_learners(&members, config.max_learners)?;
     if members.iter().any(|member| member.id == member_id && !member.client_urls.is_empty()) {
         tracing::warn!(
@@ -233,30 +241,38 @@ async fn join(
     Ok(BootstrapPlan { bootstrap: Bootstrap { member_id, cluster_id, members: Vec::new() }, others })
 }
 
-/// Asks the other members for the member list, in the order of their URLs, and returns the first answer.
+/// Asks the other members for the member list, in the order of their URLs, and returns the first answer. An answer
+/// that lacks the `expected` member is returned only if all do.
 async fn fetch_members(
     client: &PeerClient,
     listed: &[MemberRecord],
     own: u64,
+    expected: Option<&MemberRecord>,
     limit: Duration,
 ) -> Result<(u64, Vec<MemberRecord>), ClientError> {
     let others = listed.iter().filter(|member| member.id != own);
     let mut urls: Vec<&String> = others.flat_map(|member| &member.peer_urls).collect();
     urls.sort_unstable();
     let mut last = ClientError::InvalidResponse("no other member is listed".into());
+    let mut unexpected = None;
     for url in urls {
         match get_members(client, url, limit).await {
             Ok((_, members)) if members.is_empty() => {
                 last = ClientError::InvalidResponse(format!("{url} knows no members yet"));
             }
-            Ok(answer) => return Ok(answer),
+            Ok(answer) => match expected {
+                Some(member) if find_by_urls(&answer.1, &member.peer_urls).await.is_none() => {
+                    unexpected.get_or_insert(answer);
+                }
+                _ => return Ok(answer),
+            },
             Err(error) => {
                 tracing::debug!(url, %error, "failed to ask a member for the cluster");
                 last = error;
             }
         }
     }
-    Err(last)
+    unexpected.ok_or(last)
 }
 
 /// Compares the operator's list with the members of the running cluster, and returns the ID of this member there.
@@ -266,21 +282,22 @@ async fn match_members(
     listed: &[MemberRecord],
     members: &[MemberRecord],
     own: &MemberRecord,
-    may_list_former_members: bool,
+    is_listed_by_dns: bool,
 ) -> Result<u64, BootstrapError> {
-    if listed.len() != members.len() && !may_list_former_members {
+    let mismatch = if is_listed_by_dns { BootstrapError::RecordsMismatch } else { BootstrapError::MembersMismatch };
+    if listed.len() != members.len() && !is_listed_by_dns {
         let text = format!("the cluster has {} members, the flag lists {}", members.len(), listed.len());
-        return Err(BootstrapError::MembersMismatch(text));
+        return Err(mismatch(text));
     }
     let mut own_id = None;
     for member in members {
         let Some(found) = find_by_urls(listed, &member.peer_urls).await else {
             let text = format!("member {} at {} is missing", id_text(member.id), member.peer_urls.join(","));
-            return Err(BootstrapError::MembersMismatch(text));
+            return Err(mismatch(text));
         };
         own_id = own_id.or((found.id == own.id).then_some(member.id));
     }
-    own_id.ok_or_else(|| BootstrapError::MembersMismatch(format!("{} is not a member of the cluster", own.name)))
+    own_id.ok_or_else(|| mismatch(format!("{} is not a member of the cluster", own.name)))
 }
 
 /// Finds the listed member with these URLs. Names are resolved only if none has the same text, because the members of
@@ -388,5 +405,7 @@ mod tests {
         assert!(error.contains("member 7 at unix://b:2 is missing"), "{error}");
         let alone = match_members(&listed, &[member(9, &["http://localhost:2380"])], own, true).await;
         assert_eq!(alone.ok(), Some(9), "DNS may still list a member that was removed");
+        let error = match_members(&listed, &[member(7, &["unix://c:1"])], own, true).await.unwrap_err().to_string();
+        assert!(error.contains("SRV records") && !error.contains("--initial-cluster"), "{error}");
     }
 }

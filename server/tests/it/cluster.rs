@@ -146,6 +146,20 @@ async fn every_member_writes_and_reads_what_the_others_wrote() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_member_joins_although_dns_also_lists_a_host_of_another_cluster() {
+    let mut clusters = [Cluster::start(1, |_| {}).await, Cluster::start(1, |_| {}).await];
+    // Hosts are asked in the order of their URLs.
+    clusters.sort_by_key(|cluster| cluster.urls.clone());
+    let [other, own] = &mut clusters;
+    let with_old_record = |config: &mut Config| {
+        config.initial_cluster.push(("old".into(), other.urls.clone()));
+        config.is_listed_by_dns = true;
+    };
+    own.join(&HeaderMap::new(), with_old_record).await.put(put("k", "1")).await.unwrap();
+    assert_eq!(own.agree().await, 2);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn the_renewals_of_one_stream_share_their_waits_and_are_answered_in_order() {
     let cluster = Cluster::start(3, |_| {}).await;
     let leader = cluster.leader().await;

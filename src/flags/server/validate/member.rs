@@ -28,7 +28,7 @@ pub(super) fn config(
         advertise_client_urls: Url::strings(&s.advertise_client_urls),
         advertise_peer_urls: Url::strings(&s.initial_advertise_peer_urls),
         initial_state: if s.initial_cluster_state == "existing" { InitialState::Existing } else { InitialState::New },
-        may_list_former_members: false,
+        is_listed_by_dns: false,
         initial_cluster_token: s.initial_cluster_token.clone(),
         force_new_cluster: s.force_new_cluster,
         strict_reconfig_check: s.strict_reconfig_check,
