@@ -5,7 +5,7 @@ use std::{env, ffi::OsString, io, process::ExitCode, sync::Arc};
 use forebay_ctl::{Connection, Dial, DiscoveryFuture, HostFunctions, RunUtl, TlsFiles, go};
 use forebay_edge::{
     dns::Resolver,
-    tls::{ClientOptions, Connector, KeyPair},
+    tls::{Connector, KeyPair},
 };
 use forebay_gateway::upstream::{self, Address, PlainConnector, TlsConnector};
 use forebay_server::peer::without_ipv4_brackets;
@@ -67,7 +67,7 @@ fn dial(files: &TlsFiles, is_tls: bool, protocol: &'static str) -> Result<Dial, 
 }
 
 fn connector(files: &TlsFiles, protocol: &'static str) -> Result<Connector, String> {
-    let TlsFiles { cert, key, cacert, server_name, is_insecure } = files;
+    let TlsFiles { cert, key, cacert, discovery_domain, is_insecure } = files;
     if cert.is_empty() != key.is_empty() {
         return Err(format!("KeyFile and CertFile must both be present[key: {key}, cert: {cert}]"));
     }
@@ -77,7 +77,9 @@ fn connector(files: &TlsFiles, protocol: &'static str) -> Result<Connector, Stri
         readable.map_err(|error| format!("open {path}: {}", go::reason(&error.into())))?;
     }
     let identity = (!cert.is_empty()).then(|| KeyPair { certificate: cert.into(), key: key.into() });
-    let server_name = Some(server_name.clone()).filter(|name| !name.is_empty());
-    let options = ClientOptions { server_name, ..tls::client_options(cacert, *is_insecure, identity, protocol) };
+    let mut options = tls::client_options(cacert, *is_insecure, identity, protocol);
+    // The system's CAs also sign for mere web servers in the domain, so a certificate of theirs must name the domain.
+    let name = if cacert.is_empty() { &mut options.server_name } else { &mut options.discovery_domain };
+    *name = Some(discovery_domain.clone()).filter(|domain| !domain.is_empty());
     Connector::new(options).map_err(|error| error.to_string())
 }

@@ -1,8 +1,8 @@
 //! Finds a cluster by DNS. SRV records of etcd's service names contain the members' hosts and ports.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
-use anyhow::{Context as _, bail};
+use anyhow::bail;
 use forebay_edge::dns::{Resolver, Srv, lookup};
 
 use crate::flags::url::Url;
@@ -37,7 +37,7 @@ impl Discovery {
     pub async fn ranked_endpoints(&self, dns: &Resolver) -> anyhow::Result<Vec<(Srv, String)>> {
         let found = self.both(dns, [("https", "etcd-client-ssl"), ("http", "etcd-client")]).await?;
         let ranked = |(scheme, records): (&'static str, Vec<Srv>)| {
-            records.into_iter().map(move |record| (record.clone(), url_of(&record, scheme)))
+            records.into_iter().map(move |record| (record.clone(), client_url(&record, scheme)))
         };
         Ok(found.into_iter().flat_map(ranked).collect())
     }
@@ -50,7 +50,7 @@ impl Discovery {
         for (scheme, records) in found {
             let mut others = 0;
             for record in records {
-                let url = Url::parse(&url_of(&record, scheme)).map_err(anyhow::Error::msg)?;
+                let url = Url::parse(&peer_url(&record, scheme)).map_err(anyhow::Error::msg)?;
                 let called = match classify(&url, own).await {
                     PeerRecord::Own => name.to_owned(),
                     PeerRecord::OwnWithOtherScheme => {
@@ -90,23 +90,31 @@ impl Discovery {
         services: [(&'s str, &str); 2],
     ) -> anyhow::Result<Vec<(&'s str, Vec<Srv>)>> {
         let mut found = Vec::new();
-        let mut failed = None;
+        let mut failures = Vec::new();
         for (scheme, service) in services {
             let name = self.name(service);
             match dns.srv(&name).await {
                 Ok(records) => found.push((scheme, records)),
-                Err(error) => failed = Some(anyhow::Error::new(error).context(format!("cannot look up {name}"))),
+                Err(error) => failures.push(format!("cannot look up {name}: {error}")),
             }
         }
-        match failed {
-            Some(error) if found.is_empty() => Err(error).context("cannot find a cluster by DNS"),
-            _ => Ok(found),
+        if found.is_empty() {
+            bail!("cannot find a cluster by DNS: {}", failures.join("; "));
         }
+        Ok(found)
     }
 }
 
-fn url_of(record: &Srv, scheme: &str) -> String {
+/// The URL of a member for its peers. As in etcd, the host has no final dot, because the member's ID depends on it.
+fn peer_url(record: &Srv, scheme: &str) -> String {
     format!("{scheme}://{}:{}", record.host, record.port)
+}
+
+/// The URL of a member for clients. A name with a domain ends in a dot, so that the search list cannot turn it into
+/// the name of another host.
+fn client_url(Srv { host, port, .. }: &Srv, scheme: &str) -> String {
+    let root = if host.contains('.') && host.parse::<IpAddr>().is_err() { "." } else { "" };
+    format!("{scheme}://{host}{root}:{port}")
 }
 
 /// The meaning of an SRV record for this member.
@@ -156,16 +164,21 @@ mod tests {
             ("_etcd-client-ssl._tcp.example.com", &[("a.example.com", 2379), ("b.example.com", 2379)]),
             ("_etcd-client._tcp.example.com", &[("c.example.com", 1)]),
             ("_etcd-client-blue._tcp.example.com", &[("d.example.com", 2)]),
+            ("_etcd-client-short._tcp.example.com", &[("e", 3), ("10.0.0.1", 4)]),
         ])
         .await;
         assert_eq!(
             under("example.com", None).endpoints(&dns).await.unwrap(),
-            ["https://a.example.com:2379", "https://b.example.com:2379", "http://c.example.com:1"]
+            ["https://a.example.com.:2379", "https://b.example.com.:2379", "http://c.example.com.:1"]
         );
         let blue = under("example.com", Some("blue"));
-        assert_eq!(blue.endpoints(&dns).await.unwrap(), ["http://d.example.com:2"]);
+        assert_eq!(blue.endpoints(&dns).await.unwrap(), ["http://d.example.com.:2"]);
+        let short = under("example.com", Some("short"));
+        assert_eq!(short.endpoints(&dns).await.unwrap(), ["http://10.0.0.1:4", "http://e:3"]);
         let error = format!("{:#}", under("example.org", None).endpoints(&dns).await.unwrap_err());
-        assert!(error.contains("cannot look up _etcd-client._tcp.example.org: no such name"), "{error}");
+        for service in ["etcd-client", "etcd-client-ssl"] {
+            assert!(error.contains(&format!("cannot look up _{service}._tcp.example.org: no such name")), "{error}");
+        }
     }
 
     #[tokio::test]

@@ -118,9 +118,9 @@ impl Call {
             }
         }
         let [cert, key, cacert] = ["cert", "key", "cacert"].map(|name| given.text(name));
-        let server_name = if given.is("insecure-discovery") { String::new() } else { given.text("discovery-srv") };
+        let discovery_domain = if given.is("insecure-discovery") { String::new() } else { given.text("discovery-srv") };
         let is_insecure = given.is("insecure-skip-tls-verify");
-        let files = TlsFiles { cert, key, cacert, server_name, is_insecure };
+        let files = TlsFiles { cert, key, cacert, discovery_domain, is_insecure };
         self.settings_with(endpoints, &files, given.is("insecure-transport"), self.login()?, protocol)
     }
 

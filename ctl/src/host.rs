@@ -10,8 +10,8 @@ pub struct TlsFiles {
     pub cert: String,
     pub key: String,
     pub cacert: String,
-    /// The name that the server's certificate must have. If this is empty, it is the host name of the endpoint.
-    pub server_name: String,
+    /// The domain of `--discovery-srv`, if the server's certificate must belong to it.
+    pub discovery_domain: String,
     /// True if the server's certificate is not verified.
     pub is_insecure: bool,
 }

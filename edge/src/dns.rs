@@ -17,7 +17,7 @@ mod tests;
 use std::{
     io,
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
-    path::PathBuf,
+    path::{Path, PathBuf},
     pin::pin,
     time::Duration,
 };
@@ -31,6 +31,7 @@ use self::{config::ResolverConfig, exchange::query, hosts::Hosts};
 /// How long a lookup still waits for IPv6 addresses when it has IPv4 addresses, or knows that the name does not exist.
 /// Some firewalls drop that query.
 const IPV6_WAIT_MAX: Duration = Duration::from_millis(500);
+const HOSTS_PATH: &str = "/etc/hosts";
 
 /// One host and port of a service.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -80,7 +81,10 @@ impl From<SimpleDnsError> for Error {
 pub async fn lookup(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
     // Only the C library knows zones such as `%eth0`, and short forms such as `127.1`.
     let is_address = host.contains(':') || host.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.');
-    if is_address || cfg!(not(target_env = "musl")) {
+    // glibc does not find a name with a final dot in `/etc/hosts`, but etcd does.
+    let is_listed =
+        async || host.ends_with('.') && !Hosts::read(Path::new(HOSTS_PATH)).await.addresses(host).is_empty();
+    if is_address || cfg!(not(target_env = "musl")) && !is_listed().await {
         #[expect(clippy::disallowed_methods, reason = "this is the one place that may ask the C library")]
         return Ok(tokio::net::lookup_host((host, port)).await?.collect());
     }
@@ -107,7 +111,7 @@ pub struct Resolver {
 impl Resolver {
     /// Uses `/etc/resolv.conf` and `/etc/hosts`.
     pub fn system() -> Resolver {
-        Resolver { config: ResolverConfig::system(), hosts_path: "/etc/hosts".into() }
+        Resolver { config: ResolverConfig::system(), hosts_path: HOSTS_PATH.into() }
     }
 
     /// Returns the SRV records of a name, the preferred ones first.

@@ -92,7 +92,7 @@ pub async fn run(call: Rc<Call>) -> CommandResult {
         return Err(Failure::arguments(text));
     }
     let [cert, key, cacert] = ["dest-cert", "dest-key", "dest-cacert"].map(|name| given.text(name));
-    let files = TlsFiles { cert, key, cacert, server_name: String::new(), is_insecure: false };
+    let files = TlsFiles { cert, key, cacert, discovery_domain: String::new(), is_insecure: false };
     let login = login(&given.text("dest-user"), &given.text("dest-password"), "", "Destination Password: ")?;
     let is_plain = given.is("dest-insecure-transport");
     let there = call.settings_with(vec![destination.clone()], &files, is_plain, login, "h2")?;

@@ -153,3 +153,9 @@ async fn records_come_in_order_and_long_answers_by_tcp() {
     assert!(matches!(dns.srv("_c._tcp.x").await, Err(Error::NoSuchName)));
     assert!(matches!(dns.srv("a..b").await, Err(Error::Name(_))));
 }
+
+#[tokio::test]
+async fn a_name_with_a_final_dot_is_found_in_the_systems_hosts() {
+    let found = lookup("localhost.", 7).await.unwrap();
+    assert!(found.contains(&([127, 0, 0, 1], 7).into()), "{found:?}");
+}

@@ -187,6 +187,8 @@ async fn a_server_is_verified_by_authority_and_name_unless_that_is_switched_off_
     };
     for (connector, host, is_believed) in [
         (found_under("example"), "etcd.example", true),
+        (found_under("example"), "etcd.example.", true),
+        (found_under("ample"), "etcd.example.", false),
         (found_under("etcd.example."), "other.test", true),
         (found_under("etcd.example"), "a.etcd.example", true),
         (found_under("example"), "other.example", false),

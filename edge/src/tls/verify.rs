@@ -99,11 +99,12 @@ impl ServerCertVerifier for ServerVerifier {
         if !self.allowed.allows(leaf) {
             return Err(CertificateError::ApplicationVerificationFailure.into());
         }
-        let (host, domain) =
-            (server_name.to_str(), self.discovery_domain.as_ref().map(|name| name.trim_end_matches('.')));
+        let host = server_name.to_str();
+        let host = host.trim_end_matches('.');
+        let domain = self.discovery_domain.as_ref().map(|name| name.trim_end_matches('.'));
         let is_outside =
             |domain: &&str| !host.to_ascii_lowercase().ends_with(&format!(".{}", domain.to_ascii_lowercase()));
-        let expected = domain.filter(is_outside).unwrap_or(&host);
+        let expected = domain.filter(is_outside).unwrap_or(host);
         if [expected].into_iter().chain(domain).any(|name| is_valid_for_name(leaf, name)) {
             return Ok(ServerCertVerified::assertion());
         }
