@@ -3,16 +3,16 @@
 
 use std::{
     fmt, fs, io,
-    os::unix::fs::PermissionsExt as _,
+    os::unix::fs::{MetadataExt as _, PermissionsExt as _},
     path::{Path, PathBuf},
     time::Duration,
 };
 
 use bytes::Bytes;
 use forebay_proto::etcdserverpb::{RangeRequest, SnapshotResponse, kv_client::KvClient};
-use forebay_storage::disk::{DirectFile, OsDisk, directory_of, sync_dir_if_readable};
+use forebay_storage::disk::{DirectFile, OsDisk, directory_of, if_possible, sync_dir_if_possible};
 use forebay_utl::files::DIGEST;
-use rustix::process::nice;
+use rustix::process::{geteuid, nice};
 use sha2::{Digest as _, Sha256};
 use tokio::{sync::mpsc::Receiver, time::timeout};
 use tonic::{Extensions, Request, metadata::MetadataMap, transport::Channel};
@@ -98,7 +98,7 @@ pub async fn save<E>(
     }
     let saved = saved?;
     let folder = directory_of(path);
-    sync_dir_if_readable(&OsDisk, folder).map_err(failed(format!("could not fsync {}", folder.display())))?;
+    sync_dir_if_possible(&OsDisk, folder).map_err(failed(format!("could not fsync {}", folder.display())))?;
     Ok(saved)
 }
 
@@ -131,7 +131,10 @@ async fn receive<E>(
 /// earlier attempt is overwritten.
 fn create(path: &Path) -> io::Result<DirectFile> {
     let file = DirectFile::create(path)?;
-    file.file().set_permissions(fs::Permissions::from_mode(0o600))?;
+    let restricted = file.file().set_permissions(fs::Permissions::from_mode(0o600));
+    // Some mounts give all files one owner and mode. But a file that a third user has put there must stay empty.
+    let owners = [geteuid().as_raw(), fs::metadata(directory_of(path))?.uid()];
+    if owners.contains(&file.file().metadata()?.uid()) { if_possible(restricted) } else { restricted }?;
     Ok(file)
 }
 

@@ -49,15 +49,16 @@ async fn attempt(address: SocketAddr, source: Option<IpAddr>) -> io::Result<(Tcp
         socket.bind((source, 0).into())?;
     }
     let stream = socket.connect(address).await?;
-    set_options(&stream)?;
+    set_options(&stream);
     Ok((stream, address))
 }
 
-/// Sets the options of all TCP connections, whichever side has opened them.
-pub fn set_options(stream: &TcpStream) -> io::Result<()> {
-    stream.set_nodelay(true)?;
+/// Sets the options of all TCP connections, whichever side has opened them. A connection works without them, so
+/// it is no error if a sandbox lacks one.
+pub fn set_options(stream: &TcpStream) {
+    let _ = stream.set_nodelay(true);
     let keepalive = TcpKeepalive::new().with_time(KEEPALIVE_IDLE).with_interval(KEEPALIVE_INTERVAL);
-    SockRef::from(stream).set_tcp_keepalive(&keepalive)
+    let _ = SockRef::from(stream).set_tcp_keepalive(&keepalive);
 }
 
 fn no_address(source: Option<IpAddr>) -> io::Error {

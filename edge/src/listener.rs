@@ -115,7 +115,7 @@ impl Listener {
         match self {
             Listener::Tcp(listener) => {
                 let (stream, address) = listener.accept().await?;
-                let _ = crate::dial::set_options(&stream);
+                crate::dial::set_options(&stream);
                 // On a port for both families, an IPv4 client appears with an IPv6 address.
                 let address = SocketAddr::new(address.ip().to_canonical(), address.port());
                 Ok((Stream::Left(ping_batcher.add(stream)), address))

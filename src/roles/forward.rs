@@ -61,7 +61,7 @@ async fn accept(listener: TcpListener, endpoints: Arc<Endpoints>) {
 
 async fn serve(client: TcpStream, endpoints: Arc<Endpoints>) {
     let Some(endpoint) = endpoints.connect().await else { return };
-    let _ = dial::set_options(&client);
+    dial::set_options(&client);
     if let Err(error) = relay::relay(client, endpoint).await {
         tracing::debug!(%error, "a forwarded connection failed");
     }

@@ -15,7 +15,7 @@ use std::{
 use parking_lot::Mutex;
 
 use crate::{
-    disk::{Disk, DiskFile, OsDisk, directory_of},
+    disk::{Disk, DiskFile, OsDisk, directory_of, sync_dir_if_possible},
     wal::{self, Segment, SegmentName, WalError},
 };
 
@@ -54,14 +54,14 @@ impl UnfinishedMarker<'_> {
     pub fn set(&self) -> io::Result<()> {
         match fs::File::create_new(self.path()) {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
-            _ => OsDisk.sync_dir(self.0),
+            _ => sync_dir_if_possible(&OsDisk, self.0),
         }
     }
 
     /// Removes the file durably.
     pub fn clear(&self) -> io::Result<()> {
         fs::remove_file(self.path())?;
-        OsDisk.sync_dir(self.0)
+        sync_dir_if_possible(&OsDisk, self.0)
     }
 }
 

@@ -17,7 +17,7 @@ use forebay_proto::etcdserverpb::Metadata;
 use forebay_storage::{
     data_dir::{LockedDataDir, UnfinishedMarker, is_member_dir},
     db,
-    disk::{Disk as _, OsDisk, create_dir_all_durably, directory_of},
+    disk::{Disk as _, OsDisk, create_dir_all_durably, directory_of, sync_dir_if_possible},
     schema,
     wal::{
         self, Wal, WalError,
@@ -176,7 +176,7 @@ impl Files {
                 let aside = aside_names(&path).find(|aside| !aside.exists()).expect("the names do not end");
                 fs::rename(&path, &aside).context("rename", &path)?;
                 let parent = directory_of(&path);
-                OsDisk.sync_dir(parent).context("sync", parent)?;
+                sync_dir_if_possible(&OsDisk, parent).context("sync", parent)?;
                 set_aside.push(aside);
             }
         }

@@ -9,6 +9,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use forebay_storage::disk::if_possible;
+
 /// The permission bits of a mode.
 const PERMISSIONS: u32 = 0o7777;
 
@@ -40,7 +42,7 @@ impl Ownership {
     }
 
     /// Changes the owner of a file or a directory and of everything in it. Does nothing unless the file belongs to
-    /// root, because only root can change owners.
+    /// root, because only root can change owners. In a container, even root may be unable to.
     pub(crate) fn give(self, path: &Path) -> io::Result<()> {
         let metadata = fs::symlink_metadata(path)?;
         // This process created its files as its own user, so only files of root need a change.
@@ -53,10 +55,10 @@ impl Ownership {
             }
         }
         // Change the directory after its content. Until then, only root can put other files there.
-        lchown(path, Some(self.user), Some(self.group))?;
+        if_possible(lchown(path, Some(self.user), Some(self.group)))?;
         if let Some((dir, file)) = self.modes {
             let mode = if metadata.is_dir() { dir } else { file };
-            fs::set_permissions(path, fs::Permissions::from_mode(mode))?;
+            if_possible(fs::set_permissions(path, fs::Permissions::from_mode(mode)))?;
         }
         Ok(())
     }

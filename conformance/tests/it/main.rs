@@ -37,6 +37,7 @@ mod outages;
 mod packaging;
 mod programs;
 mod promises;
+mod sandboxes;
 mod scripts;
 mod specs;
 mod swap;
@@ -99,6 +100,7 @@ fn main() -> ExitCode {
         packaging::TESTS,
         programs::TESTS,
         promises::TESTS,
+        sandboxes::TESTS,
         specs::TESTS,
         swap::TESTS,
         tools::TESTS,

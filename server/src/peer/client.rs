@@ -241,7 +241,8 @@ impl PeerClient {
         host: &str,
     ) -> Result<(SendRequest<Body>, SocketAddr), ClientError> {
         let (stream, address) = dial::connect(addresses, self.from).await.map_err(failed)?;
-        self.timeouts.bound(&stream).map_err(failed)?;
+        // Some sandboxes lack this option. The member warns of that when it opens its peer ports.
+        let _ = self.timeouts.bound(&stream);
         Ok((handshake(Box::new(stream), tls, host).await?, address))
     }
 

@@ -190,7 +190,9 @@ impl SnapshotReceiver {
         let path = dir.join(file_name(index));
         let temporary = TemporaryFile(dir.join(format!("tmp.{}", file_name(index))));
         // Create the file before the writing task starts. Then `temporary` removes it even if this call is cancelled.
-        let file = tokio::fs::File::create(&temporary.0).await?.into_std().await;
+        let mut options = tokio::fs::File::options();
+        let file =
+            options.write(true).create(true).truncate(true).mode(0o600).open(&temporary.0).await?.into_std().await;
         let (frames, received) = mpsc::channel(FRAMES_AHEAD);
         let writing = tokio::task::spawn_blocking(move || write(&file, received));
         let mut leader_term = self.leader_term.subscribe();

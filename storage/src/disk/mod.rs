@@ -112,7 +112,7 @@ pub trait DiskFile: fmt::Debug + Send + Sync {
     fn preallocate(&self, len: u64) -> io::Result<()> {
         // The system refuses a length of zero.
         match self.allocate(len.max(1)) {
-            Err(error) if error.kind() == io::ErrorKind::StorageFull => Ok(()),
+            Err(error) if matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) => Ok(()),
             result => result,
         }
     }
@@ -139,15 +139,22 @@ pub trait DiskFile: fmt::Debug + Send + Sync {
 pub fn create_dir_all_durably(disk: &dyn Disk, path: &Path) -> io::Result<()> {
     let parents = parents_of_missing(path, |path| disk.exists(path));
     disk.create_dir_all(path)?;
-    parents.iter().try_for_each(|parent| sync_dir_if_readable(disk, parent))
+    parents.iter().try_for_each(|parent| sync_dir_if_possible(disk, parent))
 }
 
-/// Syncs a directory that may belong to another user. Without the right to read it, as with mode 0733, it cannot be
-/// opened for that. etcd works in such a directory, so this is no error.
-pub fn sync_dir_if_readable(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
-    match disk.sync_dir(dir) {
-        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Ok(()),
-        synced => synced,
+/// Syncs a directory outside the member's own. It may be unreadable, as with mode 0733, or on a file system that cannot
+/// sync directories.
+pub fn sync_dir_if_possible(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
+    if_possible(disk.sync_dir(dir))
+}
+
+/// Accepts the result of a call that etcd does without, if the process may not make it or the system does not have it.
+/// Containers, sandboxes and network file systems refuse such calls. Errors of the disk remain errors.
+pub fn if_possible(result: io::Result<()>) -> io::Result<()> {
+    use io::ErrorKind::{InvalidInput, PermissionDenied, Unsupported};
+    match result {
+        Err(error) if matches!(error.kind(), PermissionDenied | InvalidInput | Unsupported) => Ok(()),
+        result => result,
     }
 }
 
@@ -200,13 +207,10 @@ impl Disk for OsDisk {
     fn copy_ownership(&self, from: &Path, to: &Path) -> io::Result<()> {
         let (wanted, found) = (fs::metadata(from)?, fs::metadata(to)?);
         if (wanted.uid(), wanted.gid()) != (found.uid(), found.gid()) {
-            match chown(to, Some(wanted.uid()), Some(wanted.gid())) {
-                // Only root may change the owner of a file. A member can use its own files in any case.
-                Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {}
-                result => result?,
-            }
+            // Only root may change the owner of a file. A member can use its own files in any case.
+            if_possible(chown(to, Some(wanted.uid()), Some(wanted.gid())))?;
         }
-        if wanted.mode() == found.mode() { Ok(()) } else { fs::set_permissions(to, wanted.permissions()) }
+        if wanted.mode() == found.mode() { Ok(()) } else { if_possible(fs::set_permissions(to, wanted.permissions())) }
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
@@ -299,7 +303,7 @@ impl DiskFile for OsFile {
     fn forget(&self, len: u64) -> io::Result<()> {
         // A length of zero would mean the whole file.
         let Some(len) = NonZeroU64::new(len) else { return Ok(()) };
-        Ok(rustix::fs::fadvise(&self.0, 0, Some(len), rustix::fs::Advice::DontNeed)?)
+        if_possible(rustix::fs::fadvise(&self.0, 0, Some(len), rustix::fs::Advice::DontNeed).map_err(io::Error::from))
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
@@ -307,7 +311,8 @@ impl DiskFile for OsFile {
     }
 
     fn allocate(&self, len: u64) -> io::Result<()> {
-        match rustix::fs::fallocate(&self.0, rustix::fs::FallocateFlags::empty(), 0, len) {
+        match rustix::io::retry_on_intr(|| rustix::fs::fallocate(&self.0, rustix::fs::FallocateFlags::empty(), 0, len))
+        {
             // Old kernels with tmpfs, overlay and network file systems do not support this call. Extending the file is
             // enough, because a hole also reads as zeros.
             Err(rustix::io::Errno::OPNOTSUPP | rustix::io::Errno::NOSYS) => self.0.set_len(len),

@@ -23,7 +23,7 @@ use super::{
 };
 use crate::{
     data_dir::LockedDataDir,
-    disk::{Disk, create_dir_all_durably, directory_of},
+    disk::{Disk, create_dir_all_durably, directory_of, sync_dir_if_possible},
     failpoint::{Point, reach},
 };
 
@@ -57,7 +57,7 @@ impl Wal {
         // The previous process may have ended after it created the directory and before the directory's name was
         // durable.
         let parent = directory_of(dir);
-        disk.sync_dir(parent).context("sync", parent)?;
+        sync_dir_if_possible(&*disk, parent).context("sync", parent)?;
         let offset = encoder.bytes().len() as u64;
         Ok(Self {
             segment_worker: SegmentWorker::new(disk.clone(), dir.to_owned(), options.segment_bytes),
@@ -154,7 +154,7 @@ impl Wal {
         // The previous process may have ended after it named a segment and before the name was durable.
         disk.sync_dir(dir).context("sync", dir)?;
         let parent = directory_of(dir);
-        disk.sync_dir(parent).context("sync", parent)?;
+        sync_dir_if_possible(&*disk, parent).context("sync", parent)?;
         let wal = Self {
             segment_worker: SegmentWorker::new(disk.clone(), dir.to_owned(), options.segment_bytes),
             disk,
