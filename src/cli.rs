@@ -65,6 +65,7 @@ pub fn run(arguments: &[String], env: &Environment) -> ExitCode {
         Ok(Command::Policy(args)) => print_report("policy", &policy::run(args)),
         Ok(Command::Doctor(args)) => print_report("doctor", &doctor::run(args, env)),
         Ok(Command::Completion(args)) => print_report("completion", &completion::run(args)),
+        Ok(Command::Complete(typed)) => print(&completion::complete(typed)),
         Ok(Command::Man(args)) => print_report("man", &manual::run(args)),
         Ok(Command::OpenApi) => print(&openapi::text()),
         Ok(Command::Demo(args)) => print_report("demo", &demo::run(args)),

@@ -2,34 +2,63 @@
 //!
 //! The flags come from the tables that the commands themselves parse with.
 
+use forebay_ctl::{completion::SHELLS, spec};
+use forebay_loadtest::bench::scenario::SCENARIOS;
+
 use crate::{
     bench, demo, doctor,
     flags::{
-        gateway, server,
+        forward, gateway, server,
         table::{Flag, Slot},
         up,
     },
-    observe,
+    help, observe,
     policy::explain,
+    utl::{dump_db, dump_logs, heal, live, offline, snapshot, space},
 };
 
+#[derive(Default)]
 pub struct Command {
     pub name: &'static str,
+    /// The arguments after the name; may be empty for a command whose parent's help page has them.
+    pub usage: &'static str,
     pub summary: &'static str,
-    /// Subcommands and arguments that may follow the command.
-    pub words: &'static [&'static str],
+    /// Empty if a subcommand has the flags of its parent.
     pub flags: Vec<FlagDescription>,
+    pub subcommands: Vec<Command>,
 }
 
+impl Command {
+    fn new(name: &'static str, summary: &'static str, flags: Vec<FlagDescription>) -> Command {
+        Command { name, summary, flags, ..Command::default() }
+    }
+
+    fn with(self, subcommands: impl IntoIterator<Item = Command>) -> Command {
+        Command { subcommands: subcommands.into_iter().collect(), ..self }
+    }
+
+    /// Adds subcommands that have no flags of their own.
+    fn with_words(self, words: &[&'static str]) -> Command {
+        self.with(words.iter().map(|word| Command::new(word, "", Vec::new())))
+    }
+
+    /// Returns this command and all below it, each with the words that call it.
+    pub fn tree(&self) -> Vec<(Vec<&'static str>, &Command)> {
+        let below = self.subcommands.iter().flat_map(Command::tree);
+        let below = below.map(|(words, command)| ([&[self.name], &words[..]].concat(), command));
+        std::iter::once((vec![self.name], self)).chain(below).collect()
+    }
+}
+
+#[derive(Default)]
 pub struct FlagDescription {
     pub name: &'static str,
+    /// Empty if the command's help page describes the flag in its text.
     pub help: &'static str,
     /// True if the flag may be given without a value.
     pub is_switch: bool,
     /// The allowed values; empty if any value is allowed.
     pub choices: &'static [&'static str],
-    /// True if the value is a path of a file or directory.
-    pub is_path: bool,
     /// The default value; empty if there is none.
     pub default: String,
 }
@@ -44,129 +73,117 @@ fn describe<S: Default>(flags: &[Flag<S>]) -> Vec<FlagDescription> {
             default: flag.slot.show(&mut defaults),
             is_switch: flag.slot.is_switch(),
             choices: if let Slot::Choice(_, words) = flag.slot { words } else { &[] },
-            is_path: is_path(flag.name),
         })
         .collect()
 }
 
-fn is_path(name: &str) -> bool {
-    let ends = ["-file", "-dir", "cacert", "cert", "key"];
-    let own = ["policy", "log", "backups", "dir", "from-kubeadm"];
-    ends.iter().any(|end| name.ends_with(end)) || own.contains(&name)
+/// Describes some flags of a table that several commands share.
+fn describe_only<S: Default>(flags: &[Flag<S>], names: &[&str]) -> Vec<FlagDescription> {
+    describe(flags).into_iter().filter(|flag| names.contains(&flag.name)).collect()
 }
 
-fn plain(names: &'static [&'static str]) -> Vec<FlagDescription> {
-    let flag = |name: &'static &'static str| FlagDescription {
-        name: name.trim_start_matches('-'),
-        help: "",
-        default: String::new(),
-        is_switch: *name == "--once",
-        choices: &[],
-        is_path: is_path(name.trim_start_matches('-')),
+/// Describes a flag that is in no table.
+fn plain(name: &'static str, choices: &'static [&'static str]) -> FlagDescription {
+    FlagDescription { name, choices, ..FlagDescription::default() }
+}
+
+fn ctl(command: &spec::Command) -> Command {
+    let flag = |&spec::Flag { name, help, kind, choices, default, .. }: &spec::Flag| FlagDescription {
+        name,
+        help,
+        is_switch: kind == spec::FlagType::Switch,
+        choices,
+        default: default.to_owned(),
     };
-    names.iter().map(flag).collect()
+    let flags = command.shared.iter().chain(command.flags).filter(|flag| !flag.is_hidden).map(flag).collect();
+    let subcommands = command.commands.iter().filter(|inner| !inner.is_hidden).map(ctl);
+    Command { usage: command.usage, ..Command::new(command.name, command.summary, flags).with(subcommands) }
 }
 
-/// The flags of all commands of `forebay ctl`, without duplicates.
-fn ctl_flags() -> Vec<FlagDescription> {
-    let flag = |flag: forebay_ctl::FlagSummary| FlagDescription {
-        name: flag.name,
-        help: flag.help,
-        is_switch: flag.is_switch,
-        choices: flag.choices,
-        is_path: is_path(flag.name),
-        default: flag.default.to_owned(),
+fn policy_commands() -> [Command; 8] {
+    let command = |name, flags| Command::new(name, "", flags);
+    let asking = |name, own: Vec<FlagDescription>| {
+        command(name, describe_only(&observe::flags(), &["endpoint", "output"]).into_iter().chain(own).collect())
     };
-    forebay_ctl::flags().into_iter().map(flag).collect()
+    [
+        command("check", Vec::new()),
+        command("explain", describe(&explain::flags())),
+        command("diff", Vec::new()),
+        asking("try", vec![plain("recording", &[])]),
+        asking("apply", vec![plain("recording", &[]), FlagDescription { is_switch: true, ..plain("dry-run", &[]) }]),
+        asking("status", Vec::new()),
+        command("default", vec![plain("for", &["kubernetes"])]),
+        command("schema", Vec::new()),
+    ]
 }
 
-/// The flags of all commands of `forebay utl`, without duplicates.
-fn utl_flags() -> Vec<FlagDescription> {
-    use crate::utl::{dump_db, dump_logs, heal, offline, snapshot, space};
-    let mut flags = describe(&snapshot::flags());
-    let more = [
-        describe(&snapshot::verify_flags()),
-        describe(&dump_logs::flags()),
-        describe(&dump_db::flags()),
-        describe(&space::flags()),
-        describe(&heal::flags()),
-        describe(&offline::flags()),
-    ];
-    for flag in more.into_iter().flatten() {
-        if flags.iter().all(|known| known.name != flag.name) {
-            flags.push(flag);
-        }
-    }
-    flags
+fn write_out() -> FlagDescription {
+    plain("write-out", &["simple", "table", "json", "fields"])
+}
+
+fn utl_commands() -> [Command; 9] {
+    let command = |name, flags| Command::new(name, "", flags);
+    let printing = |name, flags: Vec<_>| command(name, flags.into_iter().chain([write_out()]).collect());
+    let offline = |names| describe_only(&offline::flags(), names);
+    [
+        command("snapshot", Vec::new()).with([
+            command("save", describe(&live::flags::<live::ConnectionSettings>())),
+            printing("status", Vec::new()),
+            command("restore", describe(&snapshot::flags())),
+            printing("verify", describe(&snapshot::verify_flags())),
+        ]),
+        printing("hashkv", offline(&["rev", "timeout"])),
+        printing("check", offline(&["wal-dir", "timeout"])),
+        command("heal", describe(&heal::flags())),
+        printing("space", describe(&space::flags())),
+        printing("dump-logs", describe(&dump_logs::flags())),
+        command("dump-db", describe(&dump_db::flags())).with_words(&dump_db::VERBS),
+        command("defrag", offline(&["data-dir", "wal-dir", "timeout"])),
+        command("migrate", offline(&["data-dir", "target-version", "force", "wal-dir", "timeout"])),
+    ]
 }
 
 /// Every command, in the order of `forebay help`.
 pub fn all() -> Vec<Command> {
-    let command = |name, summary, words, flags| Command { name, summary, words, flags };
+    let command = Command::new;
+    let observing = |own: &[&str]| describe_only(&observe::flags(), &[&["endpoint", "output"], own].concat());
     vec![
-        command("up", "a server and the gateway in one process", &[], describe(&up::flags())),
-        command("server", "the server alone, with etcd's flags", &[], describe(&server::flags())),
-        command("gateway", "the gateway alone, in front of any etcd 3.4 to 3.7", &[], describe(&gateway::flags())),
+        command("up", "a server and the gateway in one process", describe(&up::flags())),
+        command("server", "the server alone, with etcd's flags", describe(&server::flags())),
+        command("gateway", "the gateway alone, in front of any etcd 3.4 to 3.7", describe(&gateway::flags()))
+            .with([command("start", "A plain TCP proxy, like etcd's gateway", describe(&forward::flags()))]),
+        command("grpc-proxy", "the gateway with the flags of etcd's gRPC proxy", describe(&gateway::proxy::flags()))
+            .with_words(&["start"]),
+        command("top", "the load on a local gateway, by client", observing(&["once", "sort", "by"])),
+        command("quota", "a gateway's quotas and their usage", observing(&[])),
         command(
-            "grpc-proxy",
-            "the gateway with the flags of etcd's gRPC proxy",
-            &["start"],
-            describe(&gateway::proxy::flags()),
+            "tap",
+            "print each request of a gateway when it completes",
+            observing(&["client", "prefix", "rpc", "slower"]),
         ),
-        command("top", "the load on a local gateway, by client", &[], describe(&observe::flags())),
-        command("quota", "a gateway's quotas and their usage", &[], describe(&observe::flags())),
-        command("tap", "print each request of a gateway when it completes", &[], describe(&observe::flags())),
-        command(
-            "policy",
-            "check, explain and compare policy files",
-            &["check", "explain", "diff", "try", "apply", "status", "default", "schema"],
-            describe(&explain::flags()),
-        ),
-        command(
-            "ctl",
-            "etcdctl: keys, leases, members, users, backups of any etcd",
-            forebay_ctl::command_names(),
-            ctl_flags(),
-        ),
-        command(
-            "utl",
-            "work on etcd's files offline: snapshots, hashes, checks, dumps, space",
-            &["snapshot", "hashkv", "check", "heal", "space", "dump-logs", "dump-db", "defrag", "migrate"],
-            utl_flags(),
-        ),
-        command(
-            "bench",
-            "put load on any etcd and measure its latency",
-            &[
-                "put",
-                "range",
-                "range-stream",
-                "txn-put",
-                "txn-mixed",
-                "watch",
-                "watch-latency",
-                "lease-keepalive",
-                "stm",
-                "k8s",
-                "storm",
-                "abuse",
-                "replay",
-            ],
-            describe(&bench::flags::flags()),
-        ),
-        command("doctor", "diagnose an etcd and suggest what to run next", &[], describe(&doctor::flags())),
-        command("demo", "show a list storm on a cluster, without and with a policy", &[], describe(&demo::flags())),
+        command("policy", "check, explain and compare policy files", Vec::new()).with(policy_commands()),
+        Command {
+            name: "ctl",
+            summary: "etcdctl: keys, leases, members, users, backups of any etcd",
+            ..ctl(&forebay_ctl::ROOT)
+        },
+        command("utl", "work on etcd's files offline: snapshots, hashes, checks, dumps, space", vec![write_out()])
+            .with(utl_commands()),
+        command("bench", "put load on any etcd and measure its latency", describe(&bench::flags::flags()))
+            .with_words(&SCENARIOS.map(|(name, _)| name)),
+        command("doctor", "diagnose an etcd and suggest what to run next", describe(&doctor::flags())),
+        command("demo", "show a list storm on a cluster, without and with a policy", describe(&demo::flags())),
         command(
             "dashboards",
             "Grafana dashboards and Prometheus rules",
-            &["export"],
-            plain(&["--dir", "--datasource"]),
-        ),
-        command("completion", "completions for a shell", &["bash", "zsh", "fish", "powershell"], Vec::new()),
-        command("man", "man pages", &[], plain(&["--dir"])),
-        command("openapi", "the OpenAPI description of the JSON API", &[], Vec::new()),
-        command("version", "print the compatible etcd version and Forebay's version", &[], Vec::new()),
-        command("help", "help on a command or a topic", &crate::help::TOPICS, Vec::new()),
+            vec![plain("dir", &[]), plain("datasource", &[])],
+        )
+        .with_words(&["export"]),
+        command("completion", "completions for a shell", Vec::new()).with_words(&SHELLS),
+        command("man", "man pages", vec![plain("dir", &[])]),
+        command("openapi", "the OpenAPI description of the JSON API", Vec::new()),
+        command("version", "print the compatible etcd version and Forebay's version", Vec::new()),
+        command("help", "help on a command or a topic", Vec::new()).with_words(&help::TOPICS),
     ]
 }
 

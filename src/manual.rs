@@ -4,7 +4,7 @@ use std::{fmt::Write as _, fs, path::Path};
 
 use crate::{
     commands,
-    commands::Command,
+    commands::{Command, FlagDescription},
     flags::{Problem, go::quote},
     help,
     report::Report,
@@ -64,28 +64,37 @@ fn page(command: &Command) -> String {
     let mut page = head(&format!("forebay-{}", command.name), command.summary);
     // The description is the help page without its flags, which follow as a list.
     let help = help::topic(command.name).unwrap_or_else(help::overview);
-    let prose: Vec<&str> = if command.flags.iter().any(|flag| !flag.help.is_empty()) {
-        let own = |line: &&str| !line.starts_with("  --");
-        let lines: Vec<&str> = help.lines().take_while(own).collect();
-        // The last line is the heading of the first group of flags.
-        lines[..lines.len().saturating_sub(1)].to_vec()
-    } else {
-        help.lines().collect()
-    };
-    let _ = write!(page, ".SH DESCRIPTION\n.nf\n{}.fi\n", verbatim(&prose.join("\n")));
-    let documented: Vec<_> = command.flags.iter().filter(|flag| !flag.help.is_empty()).collect();
-    if !documented.is_empty() {
-        page += ".SH OPTIONS\n";
+    let lines: Vec<&str> = help.lines().collect();
+    // The line before the first flag is the heading of its group.
+    let end = lines.iter().position(|line| line.starts_with("  --")).map_or(lines.len(), |flag| flag.saturating_sub(1));
+    let _ = write!(page, ".SH DESCRIPTION\n.nf\n{}.fi\n", verbatim(&lines[..end].join("\n")));
+    let subcommands: String = command.tree()[1..].iter().map(|(words, inner)| subsection(words, inner)).collect();
+    for (heading, text) in [("OPTIONS", options(command)), ("COMMANDS", subcommands)] {
+        if !text.is_empty() {
+            let _ = write!(page, ".SH {heading}\n{text}");
+        }
     }
-    for flag in documented {
+    page + ".SH SEE ALSO\n.BR forebay (1)\n"
+}
+
+/// Describes a subcommand with its own flags, because flags of the same name differ between subcommands.
+fn subsection(words: &[&str], command: &Command) -> String {
+    let summary = if command.summary.is_empty() { String::new() } else { format!("{}.\n", escaped(command.summary)) };
+    let text = summary + &options(command);
+    let heading = format!("{} {}", words.join(" "), command.usage);
+    if text.is_empty() { text } else { format!(".SS {}\n{text}", escaped(heading.trim_end())) }
+}
+
+fn options(command: &Command) -> String {
+    let option = |flag: &FlagDescription| {
         let value = if flag.is_switch { "" } else { " \\fIvalue\\fR" };
         let default = match flag.default.as_str() {
             "" | "false" => String::new(),
             text => format!("Default: {}\n", escaped(text)),
         };
-        let _ = write!(page, ".TP\n\\fB\\-\\-{}\\fR{value}\n{}\n{default}", escaped(flag.name), escaped(flag.help));
-    }
-    page + ".SH SEE ALSO\n.BR forebay (1)\n"
+        format!(".TP\n\\fB\\-\\-{}\\fR{value}\n{}\n{default}", escaped(flag.name), escaped(flag.help))
+    };
+    command.flags.iter().filter(|flag| !flag.help.is_empty()).map(option).collect()
 }
 
 /// Escapes text for roff, so that no line is a request and every hyphen can be copied.
@@ -110,7 +119,8 @@ mod tests {
         for command in commands::all() {
             let text = fs::read_to_string(dir.path().join(format!("forebay-{}.1", command.name))).expect("a page");
             assert!(text.starts_with(".TH FOREBAY-") && text.contains(".SH DESCRIPTION"), "{}", command.name);
-            for flag in command.flags.iter().filter(|flag| !flag.help.is_empty()) {
+            let flags = command.tree().into_iter().flat_map(|(_, command)| &command.flags);
+            for flag in flags.filter(|flag| !flag.help.is_empty()) {
                 assert!(
                     text.contains(&format!("\\fB\\-\\-{}\\fR", escaped(flag.name))),
                     "{} --{}",
@@ -119,7 +129,7 @@ mod tests {
                 );
             }
             // No line of text begins with a roff request.
-            let requests = [".TH", ".SH", ".nf", ".fi", ".TP", ".BR", ".B "];
+            let requests = [".TH", ".SH", ".SS", ".nf", ".fi", ".TP", ".BR", ".B "];
             let stray = text
                 .lines()
                 .find(|line| line.starts_with(['.', '\'']) && !requests.iter().any(|own| line.starts_with(own)));
@@ -127,5 +137,16 @@ mod tests {
         }
         assert!(run(&[]).page.starts_with(".TH FOREBAY 1"));
         assert_eq!(run(&["x".to_owned()]).status, 2);
+    }
+
+    #[test]
+    fn a_flag_is_described_as_each_subcommand_has_it() {
+        let pages: String = commands::all().iter().map(page).collect();
+        let section = |heading| pages.split(".SS ").find(|section| section.starts_with(heading)).expect(heading);
+        assert!(section("ctl get ").contains("prefix\\fR\n"));
+        assert!(section("ctl make\\-mirror ").contains("prefix\\fR \\fIvalue"));
+        assert!(section("ctl member add ").contains("learner"));
+        assert!(section("utl snapshot restore").contains("The new data directory"));
+        assert!(section("utl defrag").contains("The data directory of a stopped member"));
     }
 }

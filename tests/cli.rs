@@ -193,12 +193,38 @@ fn a_closed_pipe_is_not_a_failure() {
 
 /// Every command, and every word that may follow it.
 fn command_lines() -> Vec<Vec<&'static str>> {
-    let commands = forebay::commands::all();
-    let with_words = |command: &forebay::commands::Command| {
-        let name = command.name;
-        std::iter::once(vec![name]).chain(command.words.iter().map(move |word| vec![name, *word])).collect::<Vec<_>>()
-    };
-    commands.iter().flat_map(with_words).collect()
+    forebay::commands::all().iter().flat_map(forebay::commands::Command::tree).map(|(words, _)| words).collect()
+}
+
+#[test]
+fn bash_completes_commands_flags_and_choices() {
+    let dir = tempfile::tempdir().unwrap();
+    for name in ["forebay", "etcdctl"] {
+        std::os::unix::fs::symlink(env!("CARGO_BIN_EXE_forebay"), dir.path().join(name)).unwrap();
+    }
+    let script = r#"PATH=$0:$PATH COMP_LINE=$1 COMP_POINT=${#1} program=${1%% *}
+        eval "$("$program" completion bash)"
+        "_$program" "$program"
+        echo "${COMPREPLY[@]}""#;
+    for (line, offered) in [
+        ("forebay gat", "gateway"),
+        ("forebay doctor --back", "--backups"),
+        ("forebay doctor --output j", "json"),
+        ("forebay policy ex", "explain"),
+        ("forebay policy st", "status"),
+        ("forebay doctor --output=j", "json"),
+        ("forebay doctor --output=", "table json"),
+        ("forebay --listen-m", "--listen-metrics-urls"),
+        ("forebay ctl --endpoints=a:2379 snapshot sa", "save"),
+        ("etcdctl --endpoints 127.0.0.1:2379 member l", "list"),
+        ("etcdctl --cacert=ca.pem auth ", "enable disable status"),
+        // File names are left to readline.
+        ("forebay doctor --data-dir /t", ""),
+    ] {
+        let output = Command::new("bash").args(["--norc", "-c", script]).arg(dir.path()).arg(line).output().unwrap();
+        assert_eq!(String::from_utf8_lossy(&output.stderr), "", "{line}");
+        assert_eq!(String::from_utf8_lossy(&output.stdout).trim(), offered, "{line}");
+    }
 }
 
 #[test]

@@ -1,9 +1,9 @@
 //! etcdctl's commands.
 
+mod about;
 mod auth;
 mod check;
 mod cluster;
-mod completion;
 mod concurrency;
 mod endpoint;
 mod kv;

@@ -9,6 +9,7 @@ mod arguments;
 mod call;
 mod client;
 mod commands;
+pub mod completion;
 pub mod go;
 mod help;
 mod host;
@@ -20,56 +21,24 @@ mod print;
 mod process;
 mod screen;
 pub mod snapshot;
-mod spec;
+pub mod spec;
 
-use std::{ffi::OsString, os::unix::ffi::OsStringExt as _, process::ExitCode, rc::Rc, sync::LazyLock};
+use std::{ffi::OsString, os::unix::ffi::OsStringExt as _, process::ExitCode, rc::Rc};
 
 use bytes::Bytes;
 
-pub use self::client::{Connection, Dial};
 use self::{
     arguments::ParsedArguments,
     call::Call,
-    commands::ROOT,
     outcome::{CommandResult, Failure, status},
     screen::{Colour, Page, Style},
-    spec::{CommandPath, FlagType},
+    spec::CommandPath,
+};
+pub use self::{
+    client::{Connection, Dial},
+    commands::ROOT,
 };
 pub use crate::host::{DialWith, DiscoveryFuture, HostFunctions, RunUtl, TlsFiles, UtlFailure};
-
-/// A description of a flag.
-pub struct FlagSummary {
-    pub name: &'static str,
-    pub help: &'static str,
-    pub is_switch: bool,
-    pub choices: &'static [&'static str],
-    pub default: &'static str,
-}
-
-/// Returns the names of all commands that are not hidden.
-pub fn command_names() -> &'static [&'static str] {
-    static NAMES: LazyLock<Vec<&str>> = LazyLock::new(|| {
-        ROOT.commands.iter().filter(|command| !command.is_hidden).map(|command| command.name).collect()
-    });
-    &NAMES
-}
-
-/// Returns all flags, without repetitions.
-pub fn flags() -> Vec<FlagSummary> {
-    let mut facts: Vec<FlagSummary> = Vec::new();
-    let mut commands = vec![&ROOT];
-    while let Some(command) = commands.pop() {
-        commands.extend(command.commands.iter().filter(|inner| !inner.is_hidden));
-        for flag in command.shared.iter().chain(command.flags).filter(|flag| !flag.is_hidden) {
-            if facts.iter().all(|known| known.name != flag.name) {
-                let is_switch = flag.kind == FlagType::Switch;
-                let spec::Flag { name, help, choices, default, .. } = *flag;
-                facts.push(FlagSummary { name, help, is_switch, choices, default });
-            }
-        }
-    }
-    facts
-}
 
 /// Returns the help page of the program.
 pub fn overview(program: &str) -> String {

@@ -28,6 +28,8 @@ pub enum Command<'a> {
     Dashboards(&'a [String]),
     Demo(&'a [String]),
     Completion(&'a [String]),
+    /// The call of a completion script, with the typed words.
+    Complete(&'a [String]),
     Man(&'a [String]),
     OpenApi,
     Version,
@@ -84,6 +86,11 @@ impl Command<'_> {
                 Some(proxy @ ("gateway" | "grpc-proxy")) => etcd_proxy(proxy, &rest[1..]),
                 _ => Ok(Command::Server(rest)),
             };
+        }
+        if let [command, separator, typed @ ..] = rest
+            && (command.as_str(), separator.as_str()) == ("__complete", "--")
+        {
+            return Ok(Command::Complete(typed));
         }
         // Under an unknown name, the binary requires a command. Otherwise it would start a server when the user expects
         // some other tool.

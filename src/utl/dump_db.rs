@@ -13,7 +13,7 @@ use crate::flags::{
     table::{Flag, Slot},
 };
 
-const VERBS: [&str; 4] = ["list-bucket", "iterate-bucket", "scan-keys", "hash"];
+pub const VERBS: [&str; 4] = ["list-bucket", "iterate-bucket", "scan-keys", "hash"];
 
 /// The values of the flags.
 #[derive(Clone, Debug)]

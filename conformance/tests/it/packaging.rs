@@ -113,15 +113,18 @@ async fn the_man_pages_pass_mandoc() -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Puts a link to `forebay` into a folder, and returns a `PATH` that begins with it.
+fn path_with_forebay(folder: &Path) -> String {
+    std::os::unix::fs::symlink(peers::forebay().unwrap().canonicalize().unwrap(), folder.join("forebay")).unwrap();
+    format!("{}:{}", folder.display(), std::env::var("PATH").unwrap())
+}
+
 async fn fish_completes_commands_flags_choices_and_files() -> anyhow::Result<()> {
     require_program("fish", &["--version"], "no fish; apt-get install fish")?;
     let scratch = tempfile::tempdir().unwrap();
     let folder = scratch.path().join("fish/completions");
     fs::create_dir_all(&folder).unwrap();
-    // fish completes only commands that are on the PATH.
-    std::os::unix::fs::symlink(peers::forebay().unwrap().canonicalize().unwrap(), scratch.path().join("forebay"))
-        .unwrap();
-    let path = format!("{}:{}", scratch.path().display(), std::env::var("PATH").unwrap());
+    let path = path_with_forebay(scratch.path());
     fs::write(folder.join("forebay.fish"), stdout_of(forebay().args(["completion", "fish"]))).unwrap();
     let complete = |line: &str| {
         let mut fish = Command::new("fish");
@@ -137,6 +140,8 @@ async fn fish_completes_commands_flags_choices_and_files() -> anyhow::Result<()>
     assert!(complete("forebay gateway --mirror").contains(&"--mirror-max-bytes".to_owned()));
     let folder = format!("forebay server --data-dir {}/fi", scratch.path().display());
     assert_eq!(complete(&folder), [format!("{}/fish/", scratch.path().display())]);
+    let file = format!("forebay policy check {}/fo", scratch.path().display());
+    assert_eq!(complete(&file), [format!("{}/forebay", scratch.path().display())]);
     Ok(())
 }
 
@@ -157,6 +162,7 @@ async fn zsh_completes_commands_flags_and_choices() -> anyhow::Result<()> {
         zpty -d shell"#;
     let typed = ["gat", "doctor --output j", "doctor --output=j", "policy ex", "--listen-m", "bench storm --ass"];
     let mut zsh = Command::new("timeout");
+    zsh.env("PATH", path_with_forebay(scratch.path()));
     let page = stdout_of(zsh.args(["60", "zsh", "-fc", script, "zsh"]).arg(scratch.path()).args(typed));
     let wanted = ["gateway", "doctor --output json", "doctor --output=json", "policy explain", "--listen-metrics-urls"];
     let wanted = [&wanted[..], &["bench storm --assert"]].concat();

@@ -1,6 +1,6 @@
 //! The table of commands, with their names, flags and help texts.
 
-use super::{auth, check, cluster, completion, concurrency, endpoint, kv, lease, mirror, snapshot, txn, watch};
+use super::{about, auth, check, cluster, concurrency, endpoint, kv, lease, mirror, snapshot, txn, watch};
 use crate::spec::{Command, Flag};
 
 /// Calls an async function from the table.
@@ -331,7 +331,7 @@ static COMMANDS: [Command; 28] = [
         "completion",
         "[bash|zsh|fish|powershell]",
         "Prints a completion script for a shell",
-        run!(completion::script),
+        run!(about::completion),
     )
     .with(&[Flag::switch("no-descriptions", "Accepted.").hidden()]),
     Command::new("backup", "", "Copied a data directory for API version 2, up to etcd 3.5", run!(snapshot::backup))
@@ -340,11 +340,10 @@ static COMMANDS: [Command; 28] = [
     Command::new("migrate", "", "Migrated keys from API version 2 to 3, up to etcd 3.4", run!(snapshot::migrate))
         .passing_flags()
         .hidden(),
-    Command::new("__complete", "", "Prints the possible completions of a command line", run!(completion::words))
-        .hidden(),
-    Command::new("options", "", "Shows the flags of every command", run!(completion::options)),
-    Command::new("version", "", "Prints the version", run!(completion::version)),
-    Command::new("help", "[command]", "Shows the help of a command", run!(completion::help)),
+    Command::new("__complete", "", "Prints the possible completions of a command line", run!(about::complete)).hidden(),
+    Command::new("options", "", "Shows the flags of every command", run!(about::options)),
+    Command::new("version", "", "Prints the version", run!(about::version)),
+    Command::new("help", "[command]", "Shows the help of a command", run!(about::help)),
 ];
 
 /// The root command, which contains all others.
