@@ -23,9 +23,13 @@ use forebay_proto::{
 use super::held_progress::HeldProgress;
 use crate::{record::Version, revision::Revision};
 
-/// Maximum number of open feeds of a stream, not counting lasting and quiet ones. If a client returns after a long
-/// time, its watchers are fed one after the other.
-const OPEN_MAX: usize = 16;
+/// The number of feeds that a stream may have open at first, not counting lasting and quiet ones. If a client returns
+/// after a long time, its watchers are fed one after the other, so that other clients need not wait for all of them.
+const OPEN_MIN: usize = 16;
+/// That limit grows with each feed that has delivered little, because etcd serves many such watchers in one pass.
+const OPEN_MAX: usize = 512;
+/// The amount that all open feeds together should deliver, judging by the last one that has ended.
+const OPEN_BYTES: usize = 1 << 20;
 
 /// Identifies a feed of a stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -125,6 +129,14 @@ impl Events {
         self.events.last().map_or(0, |(version, _)| version.mod_revision())
     }
 
+    /// The length of all records.
+    fn bytes(&self) -> usize {
+        self.events
+            .iter()
+            .map(|(version, prev)| version.record_len() + prev.as_ref().map_or(0, Version::record_len))
+            .sum()
+    }
+
     /// The events at revisions `>= from` and `<= upto`.
     pub(super) fn between(&self, from: i64, upto: i64) -> &[(Version, Option<Version>)] {
         let events = &self.events[..self.events.partition_point(|(version, _)| version.mod_revision() <= upto)];
@@ -140,8 +152,10 @@ pub(super) struct Feeds {
     serials: u32,
     /// Feeds that wait to be opened, in order.
     waiting: VecDeque<FeedRequest>,
-    /// Number of open feeds that count towards [`OPEN_MAX`].
+    /// Number of open feeds that count towards the limit.
     open: usize,
+    /// How far that limit is above [`OPEN_MIN`].
+    extra: usize,
     commands: VecDeque<FeedCommand>,
     fed: VecDeque<(FeedId, FeedItem)>,
     pub(super) progress: HeldProgress,
@@ -149,9 +163,11 @@ pub(super) struct Feeds {
 
 struct Feed {
     serial: u32,
-    /// True if the feed counts towards [`OPEN_MAX`] while it is open.
+    /// True if the feed counts towards the limit of open feeds while it is open.
     is_counted: bool,
     is_open: bool,
+    /// The size of the events that it has delivered.
+    bytes: usize,
     /// An item that must wait until the history reaches its revision.
     deferred: Option<FeedItem>,
 }
@@ -161,7 +177,7 @@ impl Feeds {
     pub(super) fn begin(&mut self, watcher: u32, request: WatchCreateRequest, lasting: bool) {
         self.serials = self.serials.wrapping_add(1);
         let feed_id = FeedId { watcher, serial: self.serials };
-        let feed = Feed { serial: self.serials, is_counted: !lasting, is_open: false, deferred: None };
+        let feed = Feed { serial: self.serials, is_counted: !lasting, is_open: false, bytes: 0, deferred: None };
         let before = self.of.insert(watcher, feed);
         assert!(before.is_none(), "a watcher has one feed at a time");
         let request = FeedRequest { feed_id, request, lasting };
@@ -174,7 +190,7 @@ impl Feeds {
 
     /// Ends the feed of a watcher, if there is one.
     pub(super) fn end(&mut self, watcher: u32) {
-        let Some(Feed { serial, is_counted, is_open, .. }) = self.of.remove(&watcher) else { return };
+        let Some(Feed { serial, is_counted, is_open, bytes, .. }) = self.of.remove(&watcher) else { return };
         let feed_id = FeedId { watcher, serial };
         self.commands.retain(|order| *order != FeedCommand::More(feed_id));
         self.fed.retain(|(of, _)| *of != feed_id);
@@ -194,6 +210,8 @@ impl Feeds {
             None => self.commands.push_back(FeedCommand::Close(feed_id)),
         }
         self.open -= usize::from(is_counted);
+        let fitting = (OPEN_BYTES / bytes.max(1)).clamp(OPEN_MIN, OPEN_MAX);
+        self.extra = (self.extra + usize::from(is_counted)).min(fitting - OPEN_MIN);
         self.open_next();
     }
 
@@ -205,7 +223,7 @@ impl Feeds {
     }
 
     fn open_next(&mut self) {
-        while self.open < OPEN_MAX
+        while self.open < OPEN_MIN + self.extra
             && let Some(next) = self.waiting.pop_front()
         {
             self.open(next);
@@ -227,9 +245,11 @@ impl Feeds {
 
     pub(super) fn feed(&mut self, feed_id: FeedId, fed: FeedItem) {
         // The feed may have been closed while this item was on its way.
-        if self.is_current(feed_id) {
-            self.fed.push_back((feed_id, fed));
+        let Some(feed) = self.of.get_mut(&feed_id.watcher).filter(|feed| feed.serial == feed_id.serial) else { return };
+        if let FeedItem::Events(events) = &fed {
+            feed.bytes += events.bytes();
         }
+        self.fed.push_back((feed_id, fed));
     }
 
     pub(super) fn next_fed(&mut self) -> Option<(FeedId, FeedItem)> {

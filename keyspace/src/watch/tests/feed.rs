@@ -169,13 +169,25 @@ fn b10_fragments_of_a_feed_response_are_not_interleaved() {
 
 #[test]
 fn a_stream_opens_some_feeds_at_a_time_and_the_rest_in_turn() {
+    assert_eq!(open_feeds(40, |_| 70_000).into_iter().max(), Some(16));
+}
+
+#[test]
+fn a_stream_opens_more_feeds_only_while_they_deliver_little() {
+    let open = open_feeds(2_000, |served| if served < 1_000 { 100 } else { 70_000 });
+    assert_eq!([open[0], open[16], open[1_000], open[1_600]], [16, 32, 512, 16]);
+    assert_eq!(open.into_iter().max(), Some(512));
+}
+
+/// Serves the feeds of a stream's watchers in turn, each with one value. Returns how many were open before each.
+fn open_feeds(watchers: usize, value_len: fn(usize) -> usize) -> Vec<usize> {
     let world = world(6);
     let mut client = world.open();
-    for _ in 0..40 {
+    for _ in 0..watchers {
         client.create(from(3));
     }
     client.read();
-    let (mut open, mut served) = (Vec::new(), 0);
+    let (mut open, mut counts) = (Vec::new(), Vec::new());
     loop {
         while let Some(order) = client.stream.take_feed_command() {
             match order {
@@ -184,13 +196,14 @@ fn a_stream_opens_some_feeds_at_a_time_and_the_rest_in_turn() {
                 FeedCommand::More(feed_id) => panic!("{feed_id:?} was fed all it needs"),
             }
         }
-        assert!(open.len() <= 16);
         let Some(feed_id) = open.first().copied() else { break };
-        client.stream.feed(feed_id, said(&[3, 4, 5]));
+        let put = event("a", Some(&"v".repeat(value_len(counts.len()))), 2, 4, 5);
+        client.stream.feed(feed_id, FeedItem::Events(Events::new(&[put]).unwrap()));
         client.read();
-        served += 1;
+        counts.push(open.len());
     }
-    assert_eq!((served, world.hub.stats().unsynced), (40, 0));
+    assert_eq!((counts.len(), world.hub.stats().unsynced), (watchers, 0));
+    counts
 }
 
 #[test]
