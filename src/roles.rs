@@ -212,7 +212,10 @@ pub async fn gateway(config: GatewayConfig) -> anyhow::Result<RoleExit> {
         keepalive_timeout: config.keepalive_timeout,
         ..PoolConfig::default()
     };
-    let addresses = Address::list(&config.endpoints.join(","))?;
+    let mut addresses = Address::list(&config.endpoints.join(","))?;
+    if config.discovery.is_some() {
+        addresses = addresses.into_iter().map(Address::hide_final_dot).collect();
+    }
     let upstream_tls = tls::upstream_options(&config)?;
     let upstream = Upstream::Remote(Pool::connect(
         gateway_config.id,

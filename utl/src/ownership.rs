@@ -9,8 +9,6 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use forebay_storage::disk::if_possible;
-
 /// The permission bits of a mode.
 const PERMISSIONS: u32 = 0o7777;
 
@@ -42,7 +40,7 @@ impl Ownership {
     }
 
     /// Changes the owner of a file or a directory and of everything in it. Does nothing unless the file belongs to
-    /// root, because only root can change owners. In a container, even root may be unable to.
+    /// root, because only root can change owners.
     pub(crate) fn give(self, path: &Path) -> io::Result<()> {
         let metadata = fs::symlink_metadata(path)?;
         // This process created its files as its own user, so only files of root need a change.
@@ -55,10 +53,10 @@ impl Ownership {
             }
         }
         // Change the directory after its content. Until then, only root can put other files there.
-        if_possible(lchown(path, Some(self.user), Some(self.group)))?;
+        lchown(path, Some(self.user), Some(self.group))?;
         if let Some((dir, file)) = self.modes {
             let mode = if metadata.is_dir() { dir } else { file };
-            if_possible(fs::set_permissions(path, fs::Permissions::from_mode(mode)))?;
+            fs::set_permissions(path, fs::Permissions::from_mode(mode))?;
         }
         Ok(())
     }

@@ -267,7 +267,9 @@ async fn resident_memory(call: &Call) -> Result<f64, String> {
     let endpoints = call.endpoints().await.map_err(|_| "fetch error: no endpoint".to_owned())?;
     let settings = call.settings_for(endpoints, "http/1.1").map_err(|_| "client certificate error".to_owned())?;
     let endpoint = settings.endpoints.first().cloned().unwrap_or_default();
-    let host = endpoint.split_once("://").map_or(endpoint.as_str(), |(_, host)| host).to_owned();
+    let host = endpoint.split_once("://").map_or(endpoint.as_str(), |(_, host)| host);
+    // The names in `--host-whitelist` have no final dot.
+    let host = host.replace(".:", ":");
     let fetched = async {
         let mut stream = (settings.dial)(endpoint).await?;
         // With HTTP/1.0, the response ends when the connection is closed. So no chunks have to be decoded.

@@ -5,7 +5,7 @@ use std::{fmt, io, net::SocketAddr, path::PathBuf, str::FromStr};
 use http::uri::{Authority, Scheme};
 
 /// The address of one endpoint.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Eq)]
 pub struct Address {
     /// `http` or `https`.
     pub scheme: Scheme,
@@ -13,6 +13,14 @@ pub struct Address {
     pub authority: Authority,
     /// The path of a Unix socket; `None` for TCP.
     pub socket: Option<PathBuf>,
+    /// True if the host is looked up as if it had a final dot. Comparisons ignore this.
+    is_absolute: bool,
+}
+
+impl PartialEq for Address {
+    fn eq(&self, other: &Address) -> bool {
+        (&self.scheme, &self.authority, &self.socket) == (&other.scheme, &other.authority, &other.socket)
+    }
 }
 
 /// Reason why a list of endpoints is not valid.
@@ -57,11 +65,21 @@ impl Address {
         }
     }
 
+    /// Keeps the host's final dot only for lookups. The address then equals the URL that its member advertises.
+    #[must_use]
+    pub fn hide_final_dot(self) -> Address {
+        let relative = self.authority.as_str().rsplit_once(".:").map(|(host, port)| format!("{host}:{port}").parse());
+        match relative {
+            Some(Ok(authority)) => Address { authority, is_absolute: true, ..self },
+            _ => self,
+        }
+    }
+
     /// Returns host and port in the form for the resolver. A URL has brackets around an IPv6 address, and escapes the
     /// percent sign before its zone.
     fn host_and_port(&self) -> (String, u16) {
         let host = self.authority.host().trim_matches(['[', ']']).replacen("%25", "%", 1);
-        (host, self.authority.port_u16().unwrap_or_default())
+        (if self.is_absolute { host + "." } else { host }, self.authority.port_u16().unwrap_or_default())
     }
 
     /// Returns the IP addresses of the host.
@@ -74,7 +92,7 @@ impl Address {
     fn of_socket(scheme: Scheme, text: &str) -> Option<Address> {
         let socket = PathBuf::from(text.strip_prefix("//").unwrap_or(text));
         let authority = socket.file_name()?.to_string_lossy().parse().unwrap_or(Authority::from_static("localhost"));
-        Some(Address { scheme, authority, socket: Some(socket) })
+        Some(Address { scheme, authority, socket: Some(socket), is_absolute: false })
     }
 }
 
@@ -104,7 +122,7 @@ impl FromStr for Address {
             Some(_) => authority,
             None => format!("{}:2379", authority.host()).parse().map_err(|_| malformed())?,
         };
-        Ok(Address { scheme, authority, socket: None })
+        Ok(Address { scheme, authority, socket: None, is_absolute: false })
     }
 }
 
@@ -126,6 +144,15 @@ mod tests {
     fn the_resolver_gets_an_ipv6_address_with_its_zone() {
         let address: Address = "http://[fe80::1%25eth0]".parse().unwrap();
         assert_eq!(address.host_and_port(), ("fe80::1%eth0".to_owned(), 2379));
+    }
+
+    #[test]
+    fn only_the_resolver_sees_a_hidden_final_dot() {
+        let [address, advertised] = ["a.example.:1", "a.example:1"].map(|text| text.parse::<Address>().unwrap());
+        let address = address.hide_final_dot();
+        assert_eq!((&address, address.to_string()), (&advertised, advertised.to_string()));
+        assert_eq!(address.host_and_port().0, "a.example.");
+        assert_eq!(advertised.hide_final_dot().host_and_port().0, "a.example");
     }
 
     #[test]
