@@ -3,7 +3,7 @@
 
 use std::{
     fmt, fs, io,
-    os::unix::fs::{MetadataExt as _, PermissionsExt as _},
+    os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _},
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -12,7 +12,7 @@ use bytes::Bytes;
 use forebay_proto::etcdserverpb::{RangeRequest, SnapshotResponse, kv_client::KvClient};
 use forebay_storage::disk::{DirectFile, OsDisk, directory_of, if_possible, sync_dir_if_possible};
 use forebay_utl::files::DIGEST;
-use rustix::process::{geteuid, nice};
+use rustix::process::nice;
 use sha2::{Digest as _, Sha256};
 use tokio::{sync::mpsc::Receiver, time::timeout};
 use tonic::{Extensions, Request, metadata::MetadataMap, transport::Channel};
@@ -130,11 +130,11 @@ async fn receive<E>(
 /// Creates a file that only its owner can read, because a snapshot contains all secrets of the cluster. A file of an
 /// earlier attempt is overwritten.
 fn create(path: &Path) -> io::Result<DirectFile> {
+    let is_new = fs::File::options().write(true).create_new(true).mode(0o600).open(path).is_ok();
     let file = DirectFile::create(path)?;
     let restricted = file.file().set_permissions(fs::Permissions::from_mode(0o600));
-    // Some mounts give all files one owner and mode. But a file that a third user has put there must stay empty.
-    let owners = [geteuid().as_raw(), fs::metadata(directory_of(path))?.uid()];
-    if owners.contains(&file.file().metadata()?.uid()) { if_possible(restricted) } else { restricted }?;
+    // Some mounts refuse every chmod. But an existing file that others can read must stay empty.
+    if is_new || file.file().metadata()?.mode() & 0o077 == 0 { if_possible(restricted) } else { restricted }?;
     Ok(file)
 }
 

@@ -142,6 +142,12 @@ fn restore(args: &[String], out: Out<'_>) -> CommandResult {
         restored.cluster_id,
         restored.revision
     )?;
+    if restored.belongs_to_root {
+        writeln!(
+            out,
+            "the files belong to root, who may not change owners here; a member of another user needs chown -R"
+        )?;
+    }
     if settings.initial_cluster == RestoreSettings::default().initial_cluster {
         let only = settings.initial_cluster;
         writeln!(

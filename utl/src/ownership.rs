@@ -53,10 +53,15 @@ impl Ownership {
             }
         }
         // Change the directory after its content. Until then, only root can put other files there.
-        lchown(path, Some(self.user), Some(self.group))?;
+        // Some mounts show every file as root's, and refuse all changes.
+        if (metadata.uid(), metadata.gid()) != (self.user, self.group) {
+            lchown(path, Some(self.user), Some(self.group))?;
+        }
         if let Some((dir, file)) = self.modes {
             let mode = if metadata.is_dir() { dir } else { file };
-            fs::set_permissions(path, fs::Permissions::from_mode(mode))?;
+            if metadata.mode() & PERMISSIONS != mode {
+                fs::set_permissions(path, fs::Permissions::from_mode(mode))?;
+            }
         }
         Ok(())
     }

@@ -20,7 +20,7 @@ use forebay_proto::{
 use forebay_storage::{
     data_dir::{LockedDataDir, UnfinishedMarker},
     db::{Db, Options},
-    disk::{OsDisk, create_dir_all_durably},
+    disk::{OsDisk, create_dir_all_durably, if_possible},
     identity,
     schema::{self, MEMBERS, MEMBERS_REMOVED, Value},
     snap::{MemberRecord, Membership, Snapshots},
@@ -74,6 +74,8 @@ pub struct RestoreReport {
     pub size: u64,
     /// The kinds of alarms that were raised when the snapshot was saved. They are raised in the new cluster too.
     pub alarms: BTreeSet<AlarmType>,
+    /// True if the system refused to give the new directories to the owner of their parent.
+    pub belongs_to_root: bool,
 }
 
 impl Restore {
@@ -102,9 +104,11 @@ impl Restore {
         let marker = UnfinishedMarker(&data_dir);
         let marked = marker.set().context("create", &marker.path());
         let locked = lock()?;
-        let restored = marked.and_then(|()| self.write(&cluster, locked, file)).and_then(|restored| {
+        let restored = marked.and_then(|()| self.write(&cluster, locked, file)).and_then(|mut restored| {
             for (path, parent) in &made {
-                Ownership::in_dir(parent).and_then(|owner| owner.give(path)).context("change the owner of", path)?;
+                let given = Ownership::in_dir(parent).and_then(|owner| owner.give(path));
+                restored.belongs_to_root |= given.is_err();
+                if_possible(given).context("change the owner of", path)?;
             }
             marker.clear().context("remove", &marker.path())?;
             Ok(restored)
@@ -135,7 +139,14 @@ impl Restore {
         let alarms = schema::read_alarms(&db.begin_read()).unwrap_or_default().iter().map(AlarmMember::alarm).collect();
         let revision = self.rewrite(&db, cluster)?;
         cluster.write_log(&dir)?;
-        Ok(RestoreReport { member_id: cluster.own, cluster_id: cluster.id, revision, size: db.size(), alarms })
+        Ok(RestoreReport {
+            member_id: cluster.own,
+            cluster_id: cluster.id,
+            revision,
+            size: db.size(),
+            alarms,
+            belongs_to_root: false,
+        })
     }
 
     /// Changes the db file to that of a member of the new cluster, in one commit. Returns its last revision.

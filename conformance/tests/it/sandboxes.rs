@@ -25,6 +25,7 @@ tests! {
     Light a_backup_is_made_and_restored_in_a_directory_that_cannot_be_synced = backup_and_restore(|dir| {
         vec![format!("-P{}", dir.display()), "-etrace=fsync".into(), "-einject=fsync:error=EINVAL".into()]
     });
+    Light a_backup_does_not_go_into_a_file_that_others_can_read;
     Light a_client_connects_without_socket_options;
     Light a_binary_that_its_user_cannot_read_serves_before_linux_6_4;
 }
@@ -75,6 +76,18 @@ async fn backup_and_restore(faults: fn(&Path) -> Vec<String>) -> anyhow::Result<
     sandbox.run(&["utl", "snapshot", "restore", &backup, &format!("--data-dir={}", restored.display())])?;
     let (_restored, client) = sandbox.member(&restored)?;
     assert_eq!(sandbox.ctl(client, &["get", "a"])?, "a\n1\n");
+    Ok(())
+}
+
+async fn a_backup_does_not_go_into_a_file_that_others_can_read() -> anyhow::Result<()> {
+    let scratch = tempfile::tempdir()?;
+    let sandbox = Sandbox::new(&["-etrace=/chmod", "-einject=/chmod:error=EPERM"], &peers::forebay()?)?;
+    let (_member, client) = sandbox.member(&scratch.path().join("data"))?;
+    let [backup, part] = ["backup.db", "backup.db.part"].map(|name| scratch.path().join(name));
+    fs::write(&part, "")?;
+    fs::set_permissions(&part, Permissions::from_mode(0o666))?;
+    let error = sandbox.ctl(client, &["snapshot", "save", &backup.display().to_string()]).unwrap_err().to_string();
+    ensure!(error.contains("could not open") && fs::read(&part)?.is_empty() && !backup.exists(), "{error}");
     Ok(())
 }
 
