@@ -102,10 +102,11 @@ async fn a_client_connects_without_socket_options() -> anyhow::Result<()> {
 /// Such a process cannot read `/proc/self/auxv`, nor can one with file capabilities. Old kernels lack the `prctl`
 /// that replaces it.
 async fn a_binary_that_its_user_cannot_read_serves_before_linux_6_4() -> anyhow::Result<()> {
-    if !rustix::process::geteuid().is_root() {
+    if !command_succeeds("setpriv", &["--reuid=nobody", "true"]) {
         bail!(Missing::optional("only root can start a member as another user"));
     }
-    let scratch = tempfile::tempdir()?;
+    // That user may be unable to enter `TMPDIR`.
+    let scratch = tempfile::tempdir_in("/tmp")?;
     let binary = scratch.path().join("forebay");
     // Processes that other tests start would inherit a file that this one writes, and it could then not be run.
     ensure!(Command::new("install").arg("--mode=711").arg(peers::forebay()?).arg(&binary).status()?.success());
