@@ -78,8 +78,6 @@ fn connector(files: &TlsFiles, protocol: &'static str) -> Result<Connector, Stri
     }
     let identity = (!cert.is_empty()).then(|| KeyPair { certificate: cert.into(), key: key.into() });
     let mut options = tls::client_options(cacert, *is_insecure, identity, protocol);
-    // The system's CAs also sign for mere web servers in the domain, so a certificate of theirs must name the domain.
-    let name = if cacert.is_empty() { &mut options.server_name } else { &mut options.discovery_domain };
-    *name = Some(discovery_domain.clone()).filter(|domain| !domain.is_empty());
+    options.discovery_domain = Some(discovery_domain.clone()).filter(|domain| !domain.is_empty());
     Connector::new(options).map_err(|error| error.to_string())
 }

@@ -46,9 +46,7 @@ pub(super) async fn endpoints(mut config: GatewayConfig) -> anyhow::Result<Gatew
     tracing::info!(endpoints = found.join(","), domain = discovery.domain, "found the endpoints by DNS");
     let tls = &mut config.tls.upstream;
     if tls.server_name.is_none() {
-        // With the system's CAs, any host in the domain could have a trusted certificate, also a mere web server.
-        let name = if tls.authorities.is_some() { &mut tls.discovery_domain } else { &mut tls.server_name };
-        *name = Some(discovery.domain.clone());
+        tls.discovery_domain = Some(discovery.domain.clone());
     }
     config.endpoints = found;
     Ok(config)

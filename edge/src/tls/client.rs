@@ -42,6 +42,7 @@ pub struct ClientOptions {
     pub server_name: Option<String>,
     /// The domain under which DNS has named the server. Its certificate must be valid for this domain, or for its host
     /// if that lies in the domain. Otherwise, a forged DNS response could name any host with a certificate.
+    /// The system's CAs also sign for mere web servers in the domain, so a certificate of theirs must name the domain.
     pub discovery_domain: Option<String>,
     /// TLS versions and cipher suites.
     pub protocol: Protocol,
@@ -54,6 +55,12 @@ impl ClientOptions {
     pub fn new(verify: ServerVerification, identity: Option<KeyPair>, alpn: &'static str) -> ClientOptions {
         let protocol = Protocol::default();
         ClientOptions { verify, identity, server_name: None, discovery_domain: None, protocol, alpn: vec![alpn] }
+    }
+
+    /// The name that replaces the host of the server's address in handshakes, if there is one.
+    pub(super) fn fixed_name(&self) -> Option<&str> {
+        let has_own_authorities = matches!(self.verify, ServerVerification::Authorities(_));
+        self.server_name.as_deref().or(self.discovery_domain.as_deref().filter(|_| !has_own_authorities))
     }
 
     fn paths(&self) -> Vec<PathBuf> {
@@ -153,7 +160,7 @@ impl Connector {
     }
 
     fn load(options: ClientOptions, restrictions: Restrictions) -> Result<Connector, Error> {
-        let server_name = options.server_name.as_deref().map(server_name).transpose()?;
+        let server_name = options.fixed_name().map(server_name).transpose()?;
         let loaded = ReloadedFromFiles::new(options.paths(), move |reload| options.build(&restrictions, reload))?;
         Ok(Connector { loaded: Arc::new(loaded), server_name })
     }

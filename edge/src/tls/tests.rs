@@ -211,6 +211,13 @@ async fn a_server_is_verified_by_authority_and_name_unless_that_is_switched_off_
     assert!(matches!(Connector::new(no_name), Err(Error::ServerName(_))));
 }
 
+#[test]
+fn only_a_certificate_of_the_system_must_name_the_discovery_domain() {
+    let found = |verify| ClientOptions { discovery_domain: Some("example".to_owned()), ..client(verify, None) };
+    assert_eq!(found(ServerVerification::System).fixed_name(), Some("example"));
+    assert_eq!(found(ServerVerification::Authorities("ca.pem".into())).fixed_name(), None);
+}
+
 #[tokio::test]
 async fn a_trusted_ca_certificate_is_accepted_as_a_server_certificate() {
     let dir = tempfile::tempdir().unwrap();
