@@ -1,6 +1,8 @@
 //! Completes command lines. A shell's script passes the typed words to `PROGRAM __complete --`, and offers the words
 //! that this prints, or else files.
 
+use bytes::Bytes;
+
 use crate::{
     commands::ROOT,
     spec::{CommandPath, FlagType},
@@ -55,9 +57,39 @@ impl<'w> TypedWords<'w> {
 
     /// Returns the output of `__complete`: a line for each candidate that begins with the last word.
     pub fn page(&self, candidates: &[Candidate]) -> String {
-        let matching = candidates.iter().filter(|(word, _)| word.starts_with(self.last));
-        matching.map(|(word, help)| format!("{word}\t{help}\n")).collect()
+        self.matching(candidates).map(|(word, help)| format!("{word}\t{help}\n")).collect()
     }
+
+    /// Like [`TypedWords::page`], but values have no `--flag=`, and a last line allows files if no candidate matches.
+    fn cobra_page(&self, candidates: &[Candidate], has_descriptions: bool) -> String {
+        let lines = self.matching(candidates).map(|(word, help)| {
+            let word = word.split_once('=').map_or(word.as_str(), |(_, value)| value);
+            if has_descriptions && !help.is_empty() { format!("{word}\t{help}\n") } else { format!("{word}\n") }
+        });
+        lines.collect::<String>() + ":0\n"
+    }
+
+    fn matching<'c>(&self, candidates: &'c [Candidate]) -> impl Iterator<Item = &'c Candidate> {
+        candidates.iter().filter(|(word, _)| word.starts_with(self.last))
+    }
+}
+
+/// Returns the output for a call from a shell's script; `None` if `words` are another command.
+///
+/// Scripts that etcd's own etcdctl has printed stay installed when the binary is replaced. They pass no `--`, and
+/// expect the format of the Go library cobra.
+pub(crate) fn respond(words: &[Bytes]) -> Option<String> {
+    let (command, words) = words.split_first()?;
+    let has_descriptions = match &command[..] {
+        b"__complete" => true,
+        b"__completeNoDesc" => false,
+        _ => return None,
+    };
+    let words: Vec<String> = words.iter().map(|word| String::from_utf8_lossy(word).into_owned()).collect();
+    let is_our_script = words.len() > 1 && words[0] == "--";
+    let typed = TypedWords::new(&words[usize::from(is_our_script)..]);
+    let candidates = candidates(&typed);
+    Some(if is_our_script { typed.page(&candidates) } else { typed.cobra_page(&candidates, has_descriptions) })
 }
 
 /// Returns the words that etcdctl accepts at the cursor.

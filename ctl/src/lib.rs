@@ -84,6 +84,9 @@ fn print_error(text: &str) {
 }
 
 fn dispatch(words: Vec<Bytes>, environment: &[(String, String)], host: HostFunctions) -> CommandResult {
+    if let Some(page) = completion::respond(&words) {
+        return Ok(page.lines().try_for_each(screen::print_line)?);
+    }
     let (path, rest) = CommandPath::root(&ROOT).find(words);
     let mut given = ParsedArguments::read(path, &rest)?;
     // As in etcdctl, an unknown first word is an error even with --help. Scripts ask in this way whether a command
@@ -98,7 +101,7 @@ fn dispatch(words: Vec<Bytes>, environment: &[(String, String)], host: HostFunct
             None => Ok(screen::print_line(help::page(&host.program, &given.path).trim_end())?),
         };
     };
-    if !["completion", "__complete", "options", "version", "help"].contains(&given.path.name) {
+    if !["completion", "options", "version", "help"].contains(&given.path.name) {
         take_variables(&mut given, environment)?;
     }
     let call = Rc::new(Call::new(given, host, environment.to_vec()));

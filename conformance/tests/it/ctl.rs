@@ -53,6 +53,7 @@ tests! {
     Light a_closed_pipe_is_not_a_success;
     Light a_dial_timeout_of_zero_is_no_limit;
     Light commands_for_snapshot_files_exit_as_those_of_etcdctl_3_5;
+    Light the_completion_scripts_of_etcdctl_get_the_same_words;
 }
 
 /// Time limit for the output or the end of a command that runs in the background.
@@ -531,6 +532,28 @@ async fn cut_off_waiting_locks() -> anyhow::Result<()> {
     }
     for lock in &mut locks {
         lines_before(lock, "locked").await?;
+    }
+    Ok(())
+}
+
+async fn the_completion_scripts_of_etcdctl_get_the_same_words() -> anyhow::Result<()> {
+    let (etcdctl, forebay) = (peers::require_tool("3.7/etcdctl")?, peers::forebay()?);
+    let offered = |program: &mut Command, line: &str| {
+        let page = String::from_utf8(program.args(line.split(' ')).output()?.stdout)?;
+        // The scripts read the last line as a number that says whether to offer files.
+        let (lines, directive) = page.rsplit_once(':').with_context(|| format!("{line}: no directive in {page:?}"))?;
+        directive.trim_end().parse::<u8>()?;
+        // The descriptions differ.
+        let mut words: Vec<String> = lines.lines().map(|line| line.split_inclusive('\t').take(1).collect()).collect();
+        words.sort();
+        anyhow::Ok(words)
+    };
+    for command in ["__complete", "__completeNoDesc"] {
+        for typed in ["m", "member ", "get --pre", "get -w ", "get --write-out=", "--endpoints a:1 auth ", "get key"] {
+            let line = format!("{command} {typed}");
+            let expected = offered(&mut Command::new(&etcdctl), &line)?;
+            assert_eq!(offered(Command::new(&forebay).arg("ctl"), &line)?, expected, "{line}");
+        }
     }
     Ok(())
 }

@@ -5,8 +5,7 @@ use std::rc::Rc;
 use super::ROOT;
 use crate::{
     call::Call,
-    completion::{self, TypedWords},
-    help,
+    completion, help,
     outcome::{CommandResult, Failure},
     screen,
     spec::CommandPath,
@@ -23,13 +22,6 @@ pub async fn completion(call: Rc<Call>) -> CommandResult {
         return Err(Failure::usage(format!("invalid argument {shell:?} for {called:?}"), &call.given.path));
     };
     Ok(screen::print_line(script.trim_end())?)
-}
-
-/// Prints the possible completions of the last word, each with a tab and a description.
-pub async fn complete(call: Rc<Call>) -> CommandResult {
-    let words = call.given.texts();
-    let typed = TypedWords::new(&words);
-    Ok(typed.page(&completion::candidates(&typed)).lines().try_for_each(screen::print_line)?)
 }
 
 pub async fn options(call: Rc<Call>) -> CommandResult {

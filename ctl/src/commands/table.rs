@@ -245,7 +245,7 @@ static CHECK: [Command; 2] = [
     .with(&DATASCALE),
 ];
 
-static COMMANDS: [Command; 28] = [
+static COMMANDS: [Command; 27] = [
     Command::new("get", "[options] <key> [range_end]", "Prints keys and values", run!(kv::get)).with(GET),
     Command::new("put", "[options] <key> <value>", "Stores a key and its value", run!(kv::put)).with(PUT).more(
         "Without <value> it is read from standard input: cat file | put <key>\n\
@@ -340,7 +340,6 @@ static COMMANDS: [Command; 28] = [
     Command::new("migrate", "", "Migrated keys from API version 2 to 3, up to etcd 3.4", run!(snapshot::migrate))
         .passing_flags()
         .hidden(),
-    Command::new("__complete", "", "Prints the possible completions of a command line", run!(about::complete)).hidden(),
     Command::new("options", "", "Shows the flags of every command", run!(about::options)),
     Command::new("version", "", "Prints the version", run!(about::version)),
     Command::new("help", "[command]", "Shows the help of a command", run!(about::help)),
