@@ -33,19 +33,19 @@ pub fn complete(words: &[String]) -> String {
 
 fn candidates(typed: &TypedWords<'_>) -> Vec<Candidate> {
     let all = commands::all();
-    let up = all.iter().find(|command| command.name == "up").expect("up is a command");
-    // Flags without a command are those of `up`.
-    let (mut flags, mut next) = (&up.flags, &all[..]);
+    let (mut flags, mut next) = (None, &all[..]);
     if typed.before.first().is_some_and(|first| first.starts_with('-')) {
         next = &[];
     }
     for word in typed.before {
         let Some(command) = next.iter().find(|command| command.name == word) else { continue };
-        if std::ptr::eq(next, &all[..]) || !command.flags.is_empty() {
-            flags = &command.flags;
+        if flags.is_none() || !command.flags.is_empty() {
+            flags = Some(&command.flags);
         }
         next = &command.subcommands;
     }
+    // Flags without a command are those of `up`.
+    let flags = flags.unwrap_or(&all.iter().find(|command| command.name == "up").expect("up is a command").flags);
     let flag = flags.iter().find(|flag| typed.flag().strip_prefix("--") == Some(flag.name));
     match flag.filter(|flag| !flag.is_switch) {
         Some(flag) => typed.values(flag.choices),
