@@ -8,10 +8,8 @@
 //! the rank from which values must leave. So reads and writes maintain no list. A value that a client reads comes back
 //! into memory, see [`crate::Reader::keep`].
 
-use std::sync::Arc;
-
 use crate::{
-    batch::{Batch, Change},
+    batch::Change,
     reader::Reader,
     record::{AGE_MAX, Version},
     tree::KeySelection,
@@ -131,17 +129,9 @@ impl Evictor {
         evicted
     }
 
-    /// Removes the last versions of a finished compaction from the history. The compaction leaves the whole batch that
-    /// contains its revision, and each of those versions would keep a page of memory in use.
+    /// Removes the last versions of a finished compaction from the history. Each would keep a page of memory in use.
     pub fn forget_compacted(&self, revision: i64) {
-        let Some(batch) = self.reader.history(revision, 1).pop() else { return };
-        let kept = |change: &Change| {
-            let prev = change.prev.clone().filter(|_| change.version.mod_revision() > revision);
-            Change { version: change.version.clone(), prev }
-        };
-        self.reader
-            .shared
-            .replace_history(&batch, Arc::new(Batch::new(batch.since(revision).iter().map(kept).collect())));
+        self.reader.shared.forget_compacted(revision);
     }
 
     /// Copies versions to new allocations. After a compaction, each page of memory may hold only a few versions that
@@ -233,9 +223,7 @@ impl Evictor {
             |change: &Change| change.version.is_evicted() || change.prev.as_ref().is_some_and(Version::is_evicted);
         let batches = self.reader.history(from, revisions);
         for batch in batches.iter().filter(|batch| batch.changes.iter().any(has_evicted)) {
-            self.reader
-                .shared
-                .replace_history(batch, Arc::new(Batch::new(batch.changes.iter().map(renewed).collect())));
+            self.reader.shared.rewrite_batch(batch.clone(), |batch| batch.changes.iter().map(renewed).collect());
         }
         batches.last().map(|batch| batch.last())
     }
@@ -269,6 +257,8 @@ fn cutoff(by_rank: &[u64], mut wanted: u64) -> Option<(usize, u64)> {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
     use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 
     use super::*;

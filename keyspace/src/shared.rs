@@ -11,7 +11,12 @@ use std::{
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
 
-use crate::{batch::Batch, cold::ColdTier, revision::Revision, tree::Tree};
+use crate::{
+    batch::{Batch, Change},
+    cold::ColdTier,
+    revision::Revision,
+    tree::Tree,
+};
 
 /// A published state.
 #[derive(Clone, Debug)]
@@ -120,12 +125,31 @@ impl SharedKeyspace {
         drop(forgotten);
     }
 
-    /// Replaces a batch of the history by one with the same changes.
-    pub(crate) fn replace_history(&self, old: &Arc<Batch>, new: Arc<Batch>) {
-        let mut history = self.history.lock();
-        let index = history.partition_point(|batch| batch.last() < old.last());
-        if history.get(index).is_some_and(|batch| Arc::ptr_eq(batch, old)) {
-            history[index] = new;
+    /// Removes the last versions of a finished compaction from the history. The compaction leaves the whole batch that
+    /// contains its revision, with all values that this batch has replaced or deleted.
+    pub(crate) fn forget_compacted(&self, revision: i64) {
+        let kept = |change: &Change| {
+            let prev = change.prev.clone().filter(|_| change.version.mod_revision() > revision);
+            Change { version: change.version.clone(), prev }
+        };
+        if let Some(batch) = self.batches(revision, |batch| batch.first() <= revision).pop() {
+            self.rewrite_batch(batch, |batch| batch.since(revision).iter().map(kept).collect());
+        }
+    }
+
+    /// Replaces a batch of the history by a copy that ends at the same revision. The copy is made without the lock. If
+    /// another thread has replaced the batch meanwhile, its result is copied again.
+    pub(crate) fn rewrite_batch(&self, mut old: Arc<Batch>, copy: impl Fn(&Batch) -> Vec<Change>) {
+        loop {
+            let new = Arc::new(Batch::new(copy(&old)));
+            let mut history = self.history.lock();
+            let index = history.partition_point(|batch| batch.last() < old.last());
+            let Some(current) = history.get_mut(index).filter(|batch| batch.last() == old.last()) else { return };
+            if Arc::ptr_eq(current, &old) {
+                *current = new;
+                return;
+            }
+            old = current.clone();
         }
     }
 

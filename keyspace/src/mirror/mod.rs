@@ -151,6 +151,7 @@ impl Mirror {
             }
             let floor = self.trim.add(&batch);
             self.raise_floor(floor);
+            self.follow_compaction();
             self.trim.step(&mut self.keyspace, batch.changes.len(), self.journal.as_mut());
         }
         Ok(())
@@ -166,6 +167,7 @@ impl Mirror {
         if revision > current {
             self.keyspace.advance(revision);
             self.hub.advance(revision);
+            self.follow_compaction();
         }
         self.trim.step(&mut self.keyspace, 0, self.journal.as_mut());
         Ok(())
@@ -174,9 +176,7 @@ impl Mirror {
     /// Records the upstream's last compaction. A lower revision than the known one is ignored.
     pub fn set_compacted(&mut self, revision: i64) {
         self.window.set_compacted(revision);
-        // Reads below the compaction fail, but watchers may still start at the compacted revision.
-        self.raise_floor((revision - 1).min(self.revision()));
-        self.trim.forget_through(self.keyspace.compacted_revision());
+        self.follow_compaction();
     }
 
     /// Returns true if versions below the window are still in memory.
@@ -240,6 +240,16 @@ impl Mirror {
     fn raise_floor(&mut self, floor: i64) {
         if floor > self.keyspace.compacted_revision() {
             self.keyspace.raise_floor(floor);
+        }
+    }
+
+    /// Raises the floor to the upstream's compaction, once the mirror has reached it.
+    fn follow_compaction(&mut self) {
+        // Reads below the compaction fail, but watchers may still start at the compacted revision.
+        let floor = self.window.compacted() - 1;
+        if floor > self.keyspace.compacted_revision() && floor <= self.revision() {
+            self.keyspace.raise_floor(floor);
+            self.trim.forget_through(floor, &self.keyspace.reader());
         }
     }
 

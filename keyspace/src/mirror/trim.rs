@@ -10,6 +10,8 @@ use super::Journal;
 use crate::{
     batch::{Batch, Change},
     compact::CompactStep,
+    reader::Reader,
+    record::Version,
     store::Keyspace,
 };
 
@@ -19,6 +21,10 @@ const CHANGE_COST: usize = 160;
 
 /// Changes that each step processes in addition to twice the number of new ones, so that the backlog always shrinks.
 const STEP_CHANGES: usize = 64;
+
+/// After a step has removed this much, the tree is published at once. Until then, the tree that readers see keeps the
+/// removed versions alive, and the next write may be far away.
+const REPUBLISH_BYTES: u64 = 1 << 20;
 
 /// The maximum size of the window. With a small window, more resumed watches and reads of old revisions go to the
 /// upstream.
@@ -64,10 +70,8 @@ impl WindowTrimmer {
 
     /// Counts a published batch. Returns the lowest floor that respects the limits.
     pub(super) fn add(&mut self, batch: &Batch) -> i64 {
-        let bytes = batch.changes.iter().map(cost).sum();
-        let revisions = batch.revisions_since(0) as u64;
-        self.stretches.push_back(RevisionSpan { last: batch.last(), bytes, revisions });
-        (self.bytes, self.revisions) = (self.bytes + bytes, self.revisions + revisions);
+        let span = self.count(batch, 0);
+        self.stretches.push_back(span);
         let mut floor = 0;
         while (self.bytes > self.limits.bytes || self.revisions > self.limits.revisions) && self.stretches.len() > 1 {
             floor = self.forget();
@@ -75,11 +79,23 @@ impl WindowTrimmer {
         floor
     }
 
-    /// Removes the batches at or below a new floor from the count.
-    pub(super) fn forget_through(&mut self, floor: i64) {
+    /// Removes the changes at or below a new floor from the count.
+    pub(super) fn forget_through(&mut self, floor: i64, reader: &Reader) {
         while self.stretches.front().is_some_and(|stretch| stretch.last <= floor) {
             self.forget();
         }
+        if let Some(batch) = reader.history(floor + 1, 1).pop().filter(|batch| batch.first() <= floor) {
+            self.forget();
+            let rest = self.count(&batch, floor + 1);
+            self.stretches.push_front(rest);
+        }
+    }
+
+    /// Adds the changes of a batch from revision `from` on to the totals.
+    fn count(&mut self, batch: &Batch, from: i64) -> RevisionSpan {
+        let (bytes, revisions) = (batch.since(from).iter().map(cost).sum(), batch.revisions_since(from) as u64);
+        (self.bytes, self.revisions) = (self.bytes + bytes, self.revisions + revisions);
+        RevisionSpan { last: batch.last(), bytes, revisions }
     }
 
     fn forget(&mut self) -> i64 {
@@ -90,24 +106,32 @@ impl WindowTrimmer {
 
     /// Removes some of the versions below the floor. `added` is the number of changes just published.
     pub(super) fn step(&self, keyspace: &mut Keyspace, added: usize, mut journal: Option<&mut Journal>) {
+        let mut freed = 0;
+        let mut count = |version: &Version| freed += version.memory();
         // Each batch can raise the floor once. Process up to two compactions, so that a backlog shrinks.
         for _ in 0..2 {
             let limit = 2 * added + STEP_CHANGES;
-            let (removed, is_finished) = match keyspace.compact_step(limit) {
-                CompactStep::Finished(_, removed) => (removed, true),
+            let (removed, is_finished) = match keyspace.compact_step_showing(limit, &mut count) {
+                CompactStep::Finished(floor, removed) => {
+                    keyspace.shared.forget_compacted(floor);
+                    (removed, true)
+                }
                 CompactStep::Removed(removed) => (removed, false),
                 // The gateway was stopped before it had removed these, and the floor may not rise again for long.
                 CompactStep::Idle if !keyspace.leftovers.is_empty() && keyspace.is_published() => {
-                    (keyspace.remove_leftovers(limit, &mut |_| {}), false)
+                    (keyspace.remove_leftovers(limit, &mut count), false)
                 }
-                CompactStep::Idle | CompactStep::Waiting => return,
+                CompactStep::Idle | CompactStep::Waiting => break,
             };
             if let Some(journal) = &mut journal {
                 journal.removed.extend(removed);
             }
             if !is_finished {
-                return;
+                break;
             }
+        }
+        if freed >= REPUBLISH_BYTES {
+            keyspace.advance(keyspace.revision());
         }
     }
 }

@@ -224,6 +224,65 @@ fn the_window_keeps_its_limits_and_the_live_records() {
     assert_eq!(mirror.keyspace.compacting().count(), 0);
 }
 
+/// A mirror in which `big` was put at revision 10, and a handle that shows if anything still holds that version.
+fn with_big_value(limits: WindowLimits) -> (Mirror, Version) {
+    let mut mirror = mirror(limits);
+    mirror.apply(&[put("big", &"v".repeat(2 << 20), 10, 1, 10)]).unwrap();
+    let big = mirror.keyspace.snapshot().get(b"big", 10).unwrap();
+    (mirror, big)
+}
+
+fn trim_all(mirror: &mut Mirror) {
+    while mirror.needs_trim() {
+        mirror.trim();
+    }
+}
+
+#[test]
+fn a_compacted_value_is_freed_however_its_events_were_batched_and_whenever_the_compaction_is_learned() {
+    let events = [delete("big", 11), put("a", "2", 2, 4, 12), put("a", "3", 2, 5, 13)];
+    for lengths in [&[1, 1, 1][..], &[2, 1], &[1, 2], &[3]] {
+        for (compacted, learned_after) in [12, 13].into_iter().flat_map(|at| (0..=lengths.len()).map(move |n| (at, n)))
+        {
+            let (mut mirror, big) = with_big_value(WindowLimits { bytes: 8 << 20, ..WIDE });
+            let mut rest = &events[..];
+            let batches: Vec<_> = lengths.iter().map(|len| rest.split_off(..*len).unwrap()).collect();
+            batches[..learned_after].iter().for_each(|batch| mirror.apply(batch).unwrap());
+            mirror.set_compacted(compacted);
+            batches[learned_after..].iter().for_each(|batch| mirror.apply(batch).unwrap());
+            trim_all(&mut mirror);
+
+            let case = format!("{lengths:?}, compacted at {compacted}, learned after {learned_after}");
+            assert!(!big.is_shared(), "{case}");
+            assert!(mirror.bytes() < 2000, "{case}: {}", mirror.bytes());
+            let mut client = Client::new(mirror.hub());
+            client.create(WatchCreateRequest { start_revision: compacted, prev_kv: true, ..on_all() });
+            let events = if compacted == 12 { "0@13 a=2@12 a=3@13(was 2)" } else { "0@13 a=3@13" };
+            assert_eq!(client.shown(), ["0@13 created", events], "{case}");
+        }
+    }
+}
+
+#[test]
+fn a_compaction_ahead_of_the_mirror_takes_effect_with_a_progress_notification() {
+    let (mut mirror, big) = with_big_value(WindowLimits { bytes: 8 << 20, ..WIDE });
+    mirror.set_compacted(20);
+    mirror.apply(&[delete("big", 11)]).unwrap();
+    mirror.advance(25).unwrap();
+    trim_all(&mut mirror);
+    assert_eq!((mirror.reader().floor(), big.is_shared()), (19, false));
+}
+
+#[test]
+fn a_value_that_leaves_the_window_is_freed_without_another_write() {
+    let (mut mirror, big) = with_big_value(WIDE);
+    mirror.apply(&[delete("big", 11)]).unwrap();
+    assert!(big.is_shared(), "the last batch stays");
+    mirror.apply(&[put("a", "2", 2, 4, 12)]).unwrap();
+    trim_all(&mut mirror);
+    assert!(!big.is_shared());
+}
+
 #[test]
 fn a_resumed_mirror_removes_what_its_file_has_below_the_window() {
     let mut restore = Restore::new(Some(9));
