@@ -7,9 +7,12 @@ use super::{
     event_queue::{EventFilter, SHARED_CHANGES_MIN, SharedEvents},
     history::History,
 };
-use crate::{batch::Batch, reader::KEY_IN_CHANGES};
+use crate::{
+    batch::{Batch, Change},
+    reader::KEY_IN_CHANGES,
+};
 
-/// Maximum number of revisions in one response, as in etcd.
+/// Maximum number of revisions with events in one response, as in etcd. One read scans no more revisions than this.
 pub(super) const SLICE_REVISIONS_MAX: usize = 1000;
 
 /// Maximum size of the past events in one response, not counting its last revision. etcd has no such limit. So a client
@@ -61,6 +64,34 @@ impl ScanCount {
     }
 }
 
+/// Past events that wait for the rest of their response.
+///
+/// While a watcher reads the past, the header has the revision at which it was created, and clients such as APISIX
+/// resume after the header. So, as in etcd, a response with past events is sent only when it is complete or full,
+/// however many reads that takes.
+#[derive(Default)]
+pub(super) struct PartialResponse {
+    changes: Vec<Change>,
+    revisions: usize,
+    record_bytes: usize,
+    /// The revision at which the next read continues.
+    pub(super) next: i64,
+}
+
+impl PartialResponse {
+    /// The revision of the first event. It must not be empty.
+    pub(super) fn first(&self) -> i64 {
+        self.changes[0].version.mod_revision()
+    }
+
+    /// Adds the events of the next slice.
+    pub(super) fn add(&mut self, slice: &HistorySlice) {
+        let change = |&(batch, at): &(u32, u32)| slice.batches[batch as usize].changes[at as usize].clone();
+        self.changes.extend(slice.watched.iter().map(change));
+        (self.revisions, self.record_bytes, self.next) = (slice.revisions, slice.record_bytes, slice.next);
+    }
+}
+
 /// The result of reading the history for one watcher.
 pub(super) enum HistoryRead {
     Slice(HistorySlice),
@@ -82,12 +113,36 @@ pub(super) struct HistorySlice {
     watched: Vec<(u32, u32)>,
     /// The events after these, if they are many: the index of their batch, and a range of its changes.
     shared: Option<(usize, Range<usize>)>,
-    /// The length of the records of all events.
+    /// The number of revisions with events, and the length of the records of all events. Both include the partial
+    /// response that the slice continues.
+    revisions: usize,
     record_bytes: usize,
+    /// True if the response can take no more events.
+    is_full: bool,
     pub(super) compacted: i64,
 }
 
 impl HistorySlice {
+    /// Returns true if the response has events, and room for more.
+    pub(super) fn is_partial(&self) -> bool {
+        self.revisions > 0 && !self.is_full
+    }
+
+    /// Returns true if this read has found no event.
+    pub(super) fn is_quiet(&self) -> bool {
+        self.watched.is_empty()
+    }
+
+    /// Makes the slice a response that begins with the events of `partial`.
+    pub(super) fn complete(&mut self, partial: Option<PartialResponse>) {
+        self.share_last_batch();
+        if let Some(PartialResponse { changes, .. }) = partial {
+            let batch = self.batches.len() as u32;
+            self.watched.splice(..0, (0..changes.len() as u32).map(|at| (batch, at)));
+            self.batches.push(Arc::new(Batch::new(changes)));
+        }
+    }
+
     /// The approximate length of the events.
     pub(super) fn bytes(&self, filter: EventFilter<'_>) -> usize {
         if self.shared.is_some() { self.record_bytes } else { self.events(filter).map(|event| event.len()).sum() }
@@ -125,10 +180,12 @@ pub(super) fn bytes_max(readers: usize, is_past: bool, is_paced: bool) -> usize 
     }
 }
 
-/// Reads the history from revision `next` on, at most `bytes_max`. `wide_keys` is from [`ScanCount::wide_attempt`].
+/// Reads the history from revision `next` on, for a response of at most `bytes_max` that begins with `partial`.
+/// `wide_keys` is from [`ScanCount::wide_attempt`].
 pub(super) fn read(
     history: &dyn History,
     next: i64,
+    partial: Option<&PartialResponse>,
     filter: EventFilter<'_>,
     bytes_max: usize,
     wide_keys: Option<usize>,
@@ -144,28 +201,30 @@ pub(super) fn read(
         false => Vec::new(),
     };
     // Check the limits after reading the changes. They are raised before changes are removed, so no gap is missed.
-    let compacted = history.compacted();
-    if next < compacted {
+    let (compacted, unsent) = (history.compacted(), partial.map_or(next, PartialResponse::first));
+    if unsent < compacted {
         return HistoryRead::Compacted(compacted);
     }
-    if next < history.retained() {
+    if unsent < history.retained() {
         return HistoryRead::Outside;
     }
     // Other reads wait while a slice is loaded.
     let bytes_max = bytes_max.min(history.cold_values().map_or_else(|| history.slice_bytes_max(), |_| PACED_BYTES_MAX));
     let mut slice = HistorySlice { next: next.max(current + 1), batches, compacted, ..HistorySlice::default() };
-    let (mut last, mut revisions) = (0, 0);
+    if let Some(partial) = partial {
+        (slice.revisions, slice.record_bytes) = (partial.revisions, partial.record_bytes);
+    }
+    let (mut last, mut last_watched, mut scanned) = (0, 0, 0);
     'slice: for (batch, number) in slice.batches.iter().zip(0..) {
         let from = batch.changes.len() - batch.since(next).len();
         for (at, change) in batch.changes.iter().enumerate().skip(from) {
             let revision = change.version.mod_revision();
             if revision != last {
-                let is_quiet = slice.watched.is_empty() && slice.changes >= QUIET_SLICE_CHANGES;
-                if revisions == SLICE_REVISIONS_MAX || slice.record_bytes >= bytes_max || is_quiet || revision > current
-                {
+                let is_quiet = slice.is_quiet() && slice.changes >= QUIET_SLICE_CHANGES;
+                if scanned == SLICE_REVISIONS_MAX || slice.is_full || is_quiet || revision > current {
                     break 'slice;
                 }
-                revisions += 1;
+                scanned += 1;
                 slice.next = revision + 1;
                 last = revision;
             }
@@ -173,9 +232,10 @@ pub(super) fn read(
             if filter.is_watched(&change.version) {
                 slice.watched.push((number, at as u32));
                 slice.record_bytes += change.event_len(filter.prev_since.is_some());
+                slice.revisions += usize::from(std::mem::replace(&mut last_watched, revision) != revision);
+                slice.is_full = slice.revisions == SLICE_REVISIONS_MAX || slice.record_bytes >= bytes_max;
             }
         }
     }
-    slice.share_last_batch();
     HistoryRead::Slice(slice)
 }

@@ -222,6 +222,7 @@ impl WatchStream {
             created_at: joined.revision,
             periodic_progress: if request.progress_notify { PeriodicProgress::Quiet } else { PeriodicProgress::Off },
             scanned: ScanCount::default(),
+            partial: None,
         };
         match sync {
             SyncState::Unsynced { .. } => self.reading.push_back(handle),
@@ -420,6 +421,7 @@ impl WatchStream {
     fn end_with(&mut self, handle: u32, reply: impl FnOnce(i64) -> WatcherReply) {
         let watcher = &mut self.watchers[handle];
         let Some(entry) = std::mem::replace(&mut watcher.sync, SyncState::Ended).entry() else { return };
+        watcher.partial = None;
         self.shared.state.lock().end(entry);
         self.replies.push_back(reply(watcher.target.id));
         self.end_feed(handle);

@@ -165,8 +165,12 @@ impl WatchStream {
         let compacted = history.compacted();
         // A start that is compacted must end the watcher, even if it has missed nothing.
         let is_kept = next >= history.retained().max(compacted);
-        let next = if is_kept { self.shared.state.lock().skip_quiet(entry, self.epoch, next) } else { next };
-        let slice = match read(history, next, watcher.filter(|| compacted), bytes_max, wide_keys) {
+        let partial = watcher.partial.take();
+        let from = partial.as_ref().map_or(next, |partial| partial.next);
+        let from = if is_kept { self.shared.state.lock().skip_quiet(entry, self.epoch, from) } else { from };
+        let next = if partial.is_some() { next } else { from };
+        let filter = watcher.filter(|| compacted);
+        let mut slice = match read(history, from, partial.as_deref(), filter, bytes_max, wide_keys) {
             HistoryRead::Slice(slice) => slice,
             HistoryRead::Compacted(compact_revision) => {
                 self.end(handle, compact_revision);
@@ -182,6 +186,19 @@ impl WatchStream {
             // The slice may come from the new history that has replaced the old one.
             return 1;
         }
+        if slice.is_quiet() && slice.changes >= QUIET_CHANGES_MIN && watcher.wants == kind::PUT | kind::DELETE {
+            self.shared.state.lock().add_quiet(entry, self.epoch, from..slice.next);
+        }
+        watcher.scanned.add(slice.changes);
+        let work = slice.changes.max(1) + wide_keys.unwrap_or(0);
+        if slice.is_partial() && slice.next <= watcher.created_at {
+            let mut partial = partial.unwrap_or_default();
+            partial.add(&slice);
+            (watcher.sync, watcher.partial) = (SyncState::Unsynced { entry, next: partial.first() }, Some(partial));
+            self.reading.push_back(handle);
+            return work;
+        }
+        slice.complete(partial.map(|partial| *partial));
         let filter = watcher.filter(|| slice.compacted);
         let bytes = slice.bytes(filter);
         let due = PendingResponse {
@@ -198,21 +215,14 @@ impl WatchStream {
         if is_past {
             self.past_bytes += bytes;
         }
-        let mut hub = self.shared.state.lock();
-        if bytes == 0 && slice.changes >= QUIET_CHANGES_MIN && watcher.wants == kind::PUT | kind::DELETE {
-            hub.add_quiet(entry, self.epoch, next..slice.next);
-        }
         let next = slice.next;
-        let is_synced = hub.splice(entry, next);
-        drop(hub);
-        if is_synced {
+        if self.shared.state.lock().splice(entry, next) {
             (watcher.sync, watcher.scanned) = (SyncState::Synced(entry), ScanCount::default());
         } else {
-            watcher.scanned.add(slice.changes);
             watcher.sync = SyncState::Unsynced { entry, next };
             self.reading.push_back(handle);
         }
-        slice.changes.max(1) + wide_keys.unwrap_or(0)
+        work
     }
 
     /// Writes an item from a feed. When the history contains the watcher's next revision, the watcher continues with

@@ -2,7 +2,13 @@
 
 use forebay_proto::etcdserverpb::{WatchCreateRequest, watch_create_request::FilterType};
 
-use crate::watch::{catch_up::ScanCount, event_queue::EventFilter, hub::kind, interval::Span, outbox::WatcherOptions};
+use crate::watch::{
+    catch_up::{PartialResponse, ScanCount},
+    event_queue::EventFilter,
+    hub::kind,
+    interval::Span,
+    outbox::WatcherOptions,
+};
 
 pub(super) struct Watcher {
     pub(super) target: WatcherOptions,
@@ -16,6 +22,8 @@ pub(super) struct Watcher {
     pub(super) periodic_progress: PeriodicProgress,
     /// The changes that it has scanned since it was last synced.
     pub(super) scanned: ScanCount,
+    /// The events that it has read, but not written. `sync` stays at the first of them.
+    pub(super) partial: Option<Box<PartialResponse>>,
 }
 
 /// The source of a watcher's events.

@@ -102,6 +102,50 @@ fn catching_up_takes_at_most_a_thousand_revisions_per_response() {
     assert!(responses.iter().all(|response| revision_of(response) == 2501), "the store's revision, not the events'");
 }
 
+/// A world with `events` changes of one key, and `gap` revisions of another key after each. Returns the revisions of
+/// the changes.
+fn with_sparse_events(events: usize, gap: usize) -> (World, Vec<i64>) {
+    let world = World::new();
+    world.put("other", "v");
+    let revisions = (0..events).map(|_| {
+        let revision = world.put("w", "v");
+        (0..gap).for_each(|_| _ = world.put("other", "v"));
+        revision
+    });
+    let revisions = revisions.collect();
+    (world, revisions)
+}
+
+fn on_sparse_events() -> WatchCreateRequest {
+    WatchCreateRequest { start_revision: 3, ..on_key("w") }
+}
+
+#[test]
+fn b05_only_revisions_with_events_count_towards_the_thousand_of_a_response() {
+    for (events, gap, expected) in [(3, 1100, &[0, 3][..]), (2, 9000, &[0, 2]), (2100, 2, &[0, 1000, 1000, 100])] {
+        let (world, written) = with_sparse_events(events, gap);
+        // The second client skips the revisions in which the first has found nothing.
+        for mut client in [world.open(), world.open()] {
+            client.create(on_sparse_events());
+            let responses = client.read();
+            assert_eq!(Vec::from_iter(responses.iter().map(|response| response.events.len())), expected);
+            assert_eq!(revisions(&responses), written);
+        }
+    }
+}
+
+#[test]
+fn a_compaction_of_events_that_were_read_but_not_sent_ends_the_watcher() {
+    let (world, written) = with_sparse_events(2, 20_000);
+    let mut client = world.open();
+    client.create(on_sparse_events());
+    let mut out = BytesMut::new();
+    (0..3).for_each(|_| _ = client.poll(&mut out, 1));
+    assert!(decode(out).iter().all(|response| response.created), "the second event is not found yet");
+    world.store.compact(written[0] + 1);
+    assert_eq!(client.shown(), ["0@0 canceled compacted=4"]);
+}
+
 #[test]
 fn b07_catching_up_ends_where_live_begins() {
     let world = World::new();

@@ -246,6 +246,12 @@ pub(crate) fn revision_of(response: &WatchResponse) -> i64 {
     response.header.as_ref().unwrap().revision
 }
 
+/// The revision of each event.
+fn revisions(responses: &[WatchResponse]) -> Vec<i64> {
+    let events = responses.iter().flat_map(|response| &response.events);
+    events.map(|event| event.kv.as_ref().unwrap().mod_revision).collect()
+}
+
 /// Formats a response as `id@revision`, its flags, and its events. An event is `key=value` or `-key`, with
 /// `@mod_revision` and `(was prev)`.
 pub(crate) fn show(response: &WatchResponse) -> String {

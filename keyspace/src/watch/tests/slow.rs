@@ -3,11 +3,6 @@
 use super::super::mailbox::{PENDING_BYTES_MAX, PENDING_ITEMS_MAX, PINNED_BYTES_MAX};
 use super::*;
 
-fn revisions(responses: &[WatchResponse]) -> Vec<i64> {
-    let events = responses.iter().flat_map(|response| &response.events);
-    events.map(|event| event.kv.as_ref().unwrap().mod_revision).collect()
-}
-
 #[test]
 fn b08_a_stream_with_a_full_queue_reads_the_history_and_loses_nothing() {
     let world = World::new();
@@ -203,7 +198,7 @@ fn watchers_of_one_range_search_a_quiet_history_once() {
     let mut without_puts = world.open();
     without_puts.watch(WatchCreateRequest { filters: vec![0], ..from_start.clone() });
     assert!(without_puts.read().is_empty());
-    for expected_polls in [2, 1] {
+    for expected_polls in [3, 1] {
         let (mut client, mut out) = (world.open(), BytesMut::new());
         client.watch(from_start.clone());
         let polls = std::iter::repeat_with(|| client.poll(&mut out, 1 << 20));
