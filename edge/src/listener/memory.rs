@@ -38,8 +38,10 @@ pub const SHORT: usize = 16 << 10;
 const STEP: usize = 64 << 10;
 /// The memory for a message and its JSON, in relation to the size of the message.
 const JSON_FACTOR: usize = 3;
-/// How long a read waits for the memory of its response.
-const READ_WAIT_MAX: Duration = Duration::from_secs(5);
+/// How long a read waits for the memory of its response while its line does not move, and how long it waits at most.
+/// Clients that reload together, such as the workers of a proxy, need more than the first time.
+const READ_STALL_MAX: Duration = Duration::from_secs(5);
+const READ_WAIT_MAX: Duration = Duration::from_secs(30);
 /// The memory of a call that waits, without its data.
 const CALL_BYTES: usize = 4 << 10;
 
@@ -189,8 +191,25 @@ impl RequestMemory {
         let (room, memory) = (room.map_err(|_| self.refuse())?, self.clone());
         Ok(async move {
             let _room = room;
-            tokio::time::timeout(READ_WAIT_MAX, memory.hold(bytes)).await.map_err(|_| memory.refuse())
+            tokio::select! {
+                biased;
+                permit = memory.hold(bytes) => Ok(permit),
+                _ = tokio::time::timeout(READ_WAIT_MAX, memory.stalled(bytes)) => Err(memory.refuse()),
+            }
         })
+    }
+
+    /// Waits until the line for this many bytes has not moved for [`READ_STALL_MAX`].
+    async fn stalled(&self, bytes: usize) {
+        let served =
+            || self.counted(bytes).map(|(exchange, share)| exchange.budget().served(share).load(Ordering::Relaxed));
+        loop {
+            let before = served();
+            tokio::time::sleep(READ_STALL_MAX).await;
+            if served() == before {
+                return;
+            }
+        }
     }
 
     /// Reserves memory as soon as there is enough, in the order of the calls.
@@ -422,7 +441,22 @@ mod tests {
         all.push(read.await.unwrap());
         let began = tokio::time::Instant::now();
         assert!(memory.queue_for_read(256 << 10, 0).unwrap().await.is_err());
-        assert_eq!(began.elapsed(), READ_WAIT_MAX);
+        assert_eq!(began.elapsed(), READ_STALL_MAX);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn reads_wait_longer_while_their_line_moves() {
+        let memory = RequestMemory::with_budget(2 << 20);
+        let began = tokio::time::Instant::now();
+        // One at a time gets memory, and keeps it for four seconds.
+        let reads = (0..10).map(|_| async {
+            let Ok(_permit) = memory.queue_for_read(1 << 20, 0).unwrap().await else { return Err(began.elapsed()) };
+            tokio::time::sleep(Duration::from_secs(4)).await;
+            Ok(())
+        });
+        let outcomes = futures::future::join_all(reads).await;
+        assert_eq!(outcomes[..8], [Ok(()); 8]);
+        assert_eq!(outcomes[8..], [Err(READ_WAIT_MAX); 2]);
     }
 
     #[tokio::test]
