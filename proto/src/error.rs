@@ -33,6 +33,10 @@ macro_rules! errors {
 /// named error for it.
 pub const VERIFY_ONLY_KEY: &str = "auth: token signing attempted with verify-only key";
 
+/// The text with which a gateway refuses a write that it has sent to no member. After no other text does etcd's client
+/// library send a write again.
+pub const NEVER_SENT: &str = "there is no connection available";
+
 errors! {
     /// A request, compare or operation without a key.
     EmptyKey = InvalidArgument, "etcdserver: key is not provided";

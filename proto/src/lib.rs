@@ -77,7 +77,7 @@ pub mod suggest;
 pub mod tap;
 pub mod varint;
 
-pub use error::{Error, VERIFY_ONLY_KEY};
+pub use error::{Error, NEVER_SENT, VERIFY_ONLY_KEY};
 pub use nesting::{
     NestingError, TXN_DEPTH_MAX, decode_raft_request, decode_txn, each_part, encode_txn, txn_operations,
 };

@@ -4,6 +4,7 @@ use ::http::{
     HeaderName, HeaderValue, StatusCode,
     header::{CONTENT_TYPE, RETRY_AFTER, WWW_AUTHENTICATE, X_CONTENT_TYPE_OPTIONS},
 };
+use forebay_proto::NEVER_SENT;
 use tonic::{Code, Status};
 
 use super::details;
@@ -58,9 +59,11 @@ impl JsonDialect {
     pub(super) fn unary_error(self, status: &Status) -> Response {
         let (code, message) = (status.code() as i32, quoted(status.message()));
         let details = details::field(status.details());
-        let body = match self {
-            JsonDialect::Current => format!(r#"{{"code":{code},"message":{message}{details}}}"#),
-            JsonDialect::Legacy => format!(r#"{{"error":{message},"code":{code},"message":{message}{details}}}"#),
+        // Without a gateway, this failure is a refused connection. APISIX ignores the HTTP status when it starts, and
+        // would take a body without the word `error` for a working etcd.
+        let body = match self == JsonDialect::Legacy || status.message() == NEVER_SENT {
+            true => format!(r#"{{"error":{message},"code":{code},"message":{message}{details}}}"#),
+            false => format!(r#"{{"code":{code},"message":{message}{details}}}"#),
         };
         let mut response = with_type(http_status(status.code()), "application/json", body);
         set_retry_after(&mut response, status);
@@ -148,7 +151,18 @@ pub(crate) fn refused_request(status: StatusCode, fault: &str) -> Response {
 
 #[cfg(test)]
 mod tests {
+    use http_body_util::BodyExt as _;
+
     use super::*;
+
+    #[tokio::test]
+    async fn only_a_write_that_reached_no_member_has_the_field_error_in_the_current_format() {
+        for (text, has_field) in [(NEVER_SENT, true), ("etcdserver: no leader", false)] {
+            let body = JsonDialect::Current.unary_error(&Status::unavailable(text)).into_body().collect().await;
+            let json: serde_json::Value = serde_json::from_slice(&body.unwrap().to_bytes()).unwrap();
+            assert_eq!((json["message"].as_str(), json["error"].as_str()), (Some(text), has_field.then_some(text)));
+        }
+    }
 
     #[test]
     fn a_refusal_says_when_to_try_again_in_whole_seconds() {

@@ -16,8 +16,7 @@
 //! - UNAVAILABLE on a keep-alive stream stays the same but comes after a longer pause, because KeepAliveOnce reopens
 //!   the stream at once and without back-off.
 //!
-//! `there is no connection available` is the only text after which clientv3 sends a write again. The gateway uses it
-//! only for writes that were never handed to an endpoint.
+//! Only writes that were never handed to an endpoint get [`NEVER_SENT`], because clientv3 then sends them again.
 
 use std::{
     pin::Pin,
@@ -28,7 +27,7 @@ use std::{
 use bytes::Bytes;
 use forebay_edge::{Body, BoxError, Response, grpc};
 use forebay_proto::{
-    Error,
+    Error, NEVER_SENT,
     methods::{Effect, Method},
 };
 use futures::FutureExt as _;
@@ -129,7 +128,7 @@ fn of_status(method: &Method, headers: &HeaderMap) -> Option<SafeStatus> {
 const OVERSIZED: &str = "grpc: received message larger than max";
 
 fn never_sent() -> Status {
-    Status::unavailable("there is no connection available")
+    Status::unavailable(NEVER_SENT)
 }
 
 /// Keeps the upstream's text, but uses UNAVAILABLE, after which clients resume the stream.

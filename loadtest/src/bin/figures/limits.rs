@@ -11,7 +11,10 @@ use forebay_loadtest::{
     client::{Connection, Target},
     tiers,
 };
-use forebay_proto::etcdserverpb::{PutRequest, RangeRequest, kv_client::KvClient};
+use forebay_proto::{
+    NEVER_SENT,
+    etcdserverpb::{PutRequest, RangeRequest, kv_client::KvClient},
+};
 use tokio::task::JoinSet;
 use tonic::Code;
 
@@ -105,9 +108,6 @@ pub(crate) async fn quota(
     ensure!(stored <= hard + overshoot, "the quota let in more than it allows");
     Ok(())
 }
-
-/// The error of a write that a gateway has not forwarded because of an outage.
-const NEVER_SENT: &str = "there is no connection available";
 
 async fn fill(channels: Vec<Connection>, writer: usize, size: usize) -> anyhow::Result<u64> {
     let mut acknowledged = 0;
