@@ -24,6 +24,11 @@ impl Tool {
         Ok(Tool { program: peers::forebay()?, args: [&["utl"], args].concat() })
     }
 
+    /// Returns `forebay ctl`, if it is built.
+    pub fn ctl() -> Result<Tool, Missing> {
+        Ok(Tool { program: peers::forebay()?, args: vec!["ctl"] })
+    }
+
     /// Runs the program, and returns its standard output. It must exit with status 0.
     pub fn run<W: AsRef<OsStr>>(&self, args: &[W]) -> anyhow::Result<String> {
         let mut command = Command::new(&self.program);

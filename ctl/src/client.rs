@@ -119,9 +119,18 @@ impl Client {
                 let answered = Box::pin(self.attempts(RetryPolicy::Never, until, ask, async |channel, ask| {
                     stubs::auth(channel).authenticate(requiring_leader(ask, requires_leader)).await
                 }));
-                match answered.await {
+                let answered = answered.await;
+                // A login must not use up a turn. With two endpoints, every stream would otherwise go to the same one.
+                if answered.as_ref().err().is_none_or(|error| error.is(Known::AuthNotEnabled)) {
+                    self.links.repeat_turn();
+                }
+                match answered {
                     Ok(answer) => answer.token,
-                    Err(error) if error.is(Known::AuthNotEnabled) => return Ok(()),
+                    // Older releases of etcd refuse a token while auth is disabled.
+                    Err(error) if error.is(Known::AuthNotEnabled) => {
+                        *self.token.borrow_mut() = None;
+                        return Ok(());
+                    }
                     Err(error) => return Err(error),
                 }
             }
@@ -244,8 +253,7 @@ impl Client {
             };
             self.log_retry(attempt, &error.to_string());
             attempt += 1;
-            // A learner supports few requests. If there are other endpoints, one of them may not be a learner.
-            let is_learner = error.is(Known::NotSupportedForLearner) && self.settings.endpoints.len() > 1;
+            let is_learner = self.may_avoid_learner(&error);
             if attempt == ATTEMPTS || !(is_learner || repeat == RetryPolicy::Safe && error.is_unavailable()) {
                 return Err(error);
             }
@@ -253,6 +261,11 @@ impl Client {
                 within(until, tokio::time::sleep(PAUSE)).await?;
             }
         }
+    }
+
+    /// Returns true if a learner has refused a request, and another endpoint may serve it.
+    pub(super) fn may_avoid_learner(&self, error: &Error) -> bool {
+        error.is(Known::NotSupportedForLearner) && self.settings.endpoints.len() > 1
     }
 
     fn log_retry(&self, attempt: usize, why: &str) {

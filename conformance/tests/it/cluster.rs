@@ -24,6 +24,7 @@ tests! {
     Light a_cluster_moves_from_etcd_to_forebay_and_back_member_by_member;
     Light a_member_that_lags_far_behind_gets_a_snapshot;
     Light a_learner_is_promoted_and_a_removed_member_ends_by_itself;
+    Light clients_of_each_release_avoid_a_learner_among_their_endpoints;
     Light a_member_with_too_low_a_limit_of_learners_does_not_start;
     Light after_a_restore_into_a_larger_cluster_all_members_vote;
     Light a_gateway_follows_while_all_members_are_replaced_and_no_call_fails;
@@ -140,6 +141,33 @@ async fn a_learner_is_promoted_and_a_removed_member_ends_by_itself() -> anyhow::
     // Bitnami's start script waits for this text of etcd. The last line is that of the second start.
     let last = log.lines().last().unwrap_or_default();
     assert!(last.contains("the member has been permanently removed from the cluster"), "{log}");
+    Ok(())
+}
+
+async fn clients_of_each_release_avoid_a_learner_among_their_endpoints() -> anyhow::Result<()> {
+    require(&[TargetKind::Server])?;
+    let clients = [Tool::etcd("3.4/etcdctl")?, Tool::etcd("3.5.33/etcdctl")?, Tool::etcd("3.7/etcdctl")?];
+    let mut cluster = Cluster::start(&[TargetKind::Server], &[]).await?;
+    let learner = cluster.join(0, TargetKind::Server, true).await?;
+    let endpoints = format!("--endpoints={},{}", cluster.members[learner].url(), cluster.members[0].url());
+    // etcdctl begins with any endpoint, so one run would often miss the learner. Up to 3.4 it repeats only reads.
+    for _ in 0..8 {
+        clients.iter().try_for_each(|etcdctl| etcdctl.run(&[&endpoints, "get", "a"]).map(drop))?;
+        clients[1..].iter().try_for_each(|etcdctl| etcdctl.run(&[&endpoints, "put", "a", "1"]).map(drop))?;
+    }
+
+    let ctl = |words: &str| Tool::ctl()?.run(&Vec::from_iter([endpoints.as_str()].into_iter().chain(words.split(' '))));
+    let granted = ctl("lease grant 600")?;
+    let lease = granted.split(' ').nth(1).context("a lease ID")?;
+    for _ in 0..8 {
+        ctl(&format!("lease keep-alive --once {lease}"))?;
+    }
+    ["user add root:secret", "user grant-role root root", "auth enable"]
+        .into_iter()
+        .try_for_each(|words| ctl(words).map(drop))?;
+    for _ in 0..4 {
+        ctl(&format!("--user=root:secret lease keep-alive --once {lease}"))?;
+    }
     Ok(())
 }
 

@@ -61,12 +61,17 @@ impl KeepAlive {
 
     /// Renews a lease once, without waiting.
     pub async fn once(client: Rc<Client>, id: i64) -> Result<LeaseKeepAliveResponse, Error> {
+        let (endpoints, mut refusals) = (client.settings.endpoints.len(), 0);
         let mut renewals = KeepAlive { requires_leader: false, ..KeepAlive::new(client, id) };
         loop {
             match renewals.renew().await {
                 Ok(answer) if answer.ttl <= 0 => {
                     let gone = Known::LeaseNotFound;
                     return Err(Error::answered(gone.code(), gone.message()));
+                }
+                Err(error) if renewals.client.may_avoid_learner(&error) && refusals < endpoints => {
+                    (renewals.stream, refusals) = (None, refusals + 1);
+                    tokio::time::sleep(PAUSE).await;
                 }
                 Err(error) if error.is_unavailable() && !error.is(Known::NoLeader) => {
                     renewals.stream = None;

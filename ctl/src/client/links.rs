@@ -83,6 +83,11 @@ impl Links {
         Links { endpoints: settings.endpoints.clone(), sender, states, lost, turn: Cell::new(0) }
     }
 
+    /// Makes the connection that [`Links::ready`] has returned last the next one again.
+    pub(super) fn repeat_turn(&self) {
+        self.turn.set(self.turn.get().saturating_sub(1));
+    }
+
     /// Returns the next working connection and its number. Waits if there is none.
     pub(super) async fn ready(&self, until: Option<Instant>) -> Result<(usize, Channel), Error> {
         let mut states = self.states.clone();

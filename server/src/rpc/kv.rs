@@ -18,7 +18,7 @@ use futures::stream;
 use http::request::Parts;
 use tonic::Status;
 
-use super::{delete_room, rights};
+use super::{delete_room, learner_refusal, rights};
 use crate::{
     apply::{OperationCounts, Outcome, describe},
     auth::Caller,
@@ -31,7 +31,7 @@ use crate::{
 pub(super) async fn range(member: &Member, request: Request) -> Result<Response, Status> {
     let (parts, range) = grpc::unary::<RangeRequest>(request, member.config().max_message_bytes()).await?;
     if !range.serializable && member.is_learner() {
-        return Err(Error::NotSupportedForLearner.into());
+        return Err(learner_refusal(&parts.headers));
     }
     check::range(&range)?;
     let read = ReadTimer::begin(member, RequestKind::Range);

@@ -69,7 +69,7 @@ impl Service for Rpc {
         let is_stream = STREAMS.contains(&request.uri().path());
         member.metrics().client_requests.count(is_stream, version);
         if member.is_learner() && !LEARNER.contains(&request.uri().path()) && is_etcd_method(request.uri().path()) {
-            return ready(grpc::refuse(Error::NotSupportedForLearner.into())).boxed();
+            return ready(grpc::refuse(learner_refusal(request.headers()))).boxed();
         }
         if lacks_memory(member, request.uri().path()) {
             // Clients open a stream again only after UNAVAILABLE.
@@ -227,6 +227,15 @@ fn check_metadata<'h>(member: &Member, headers: &'h HeaderMap) -> Result<Option<
         return Err(Error::NoLeader);
     }
     Ok(version)
+}
+
+/// The refusal of a request that a learner does not serve. etcd's Go client tries another endpoint only if the code is
+/// that of its own release, and the code has changed in 3.6.
+fn learner_refusal(headers: &HeaderMap) -> Status {
+    let error = Error::NotSupportedForLearner;
+    let version = grpc::field(headers, &grpc::CLIENT_API_VERSION);
+    let is_old = version.is_some_and(|version| version == "3.4" || version == "3.5");
+    Status::new(if is_old { Code::Unavailable } else { error.code() }, error.message())
 }
 
 /// A unary call, measured from its arrival.
