@@ -133,7 +133,7 @@ fn utl_commands() -> [Command; 9] {
             printing("verify", describe(&snapshot::verify_flags())),
         ]),
         printing("hashkv", offline(&["rev", "timeout"])),
-        printing("check", offline(&["wal-dir", "timeout"])),
+        printing("check", offline(&["data-dir", "wal-dir", "timeout"])),
         command("heal", describe(&heal::flags())),
         printing("space", describe(&space::flags())),
         printing("dump-logs", describe(&dump_logs::flags())),

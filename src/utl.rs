@@ -12,6 +12,7 @@ mod outcome;
 mod scratch;
 pub mod snapshot;
 pub mod space;
+mod v2_store;
 
 use std::io::{self, BufWriter, Write as _};
 

@@ -27,6 +27,7 @@ mod stop;
 pub mod version;
 
 pub use self::{config::AutoCompaction, membership::bootstrap::BootstrapError};
+pub use apply::is_v2_write;
 pub use auth::{JwtOptions, TokenKind};
 pub use config::{Config, Feature, GRPC_OVERHEAD_BYTES, InitialState};
 pub use maintenance::memory::{AllocatorControl, DELAY_MESSAGES_PERCENT, effective_limit as memory_limit};

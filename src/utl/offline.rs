@@ -13,6 +13,7 @@ use forebay_utl::{
 use super::{
     arguments::{read, single_path},
     outcome::{CommandResult, Failure, Out},
+    v2_store,
 };
 use crate::flags::{
     go,
@@ -50,7 +51,7 @@ pub fn flags() -> Vec<Flag<OfflineSettings>> {
     vec![
         flag("utl migrate", "target-version", Text(|s| &mut s.target_version), "The target release: 3.5, 3.6 or 3.7."),
         flag("utl migrate", "force", Bool(|s| &mut s.force), "Migrate even if the log has entries that the target release cannot apply."),
-        flag("utl defrag, utl migrate", "data-dir", Text(|s| &mut s.data_dir), "The data directory of a stopped member."),
+        flag("utl check v2store, utl defrag, utl migrate", "data-dir", Text(|s| &mut s.data_dir), "The data directory of a stopped member."),
         flag("utl hashkv FILE", "rev", Int(|s| &mut s.rev), "The revision to hash up to; 0 for the last."),
         flag("utl check PATH, utl defrag, utl migrate", "wal-dir", Text(|s| &mut s.wal_dir), "Directory of the log, if it is not in the data directory."),
         flag("All but dump-logs, snapshot save and snapshot verify", "timeout", Duration(|s| &mut s.timeout), "How long to wait for a file lock; 0 for no limit."),
@@ -92,6 +93,12 @@ pub(super) fn defrag(args: &[String], out: Out<'_>) -> CommandResult {
 pub(super) fn check(args: &[String], shape: OutputFormat, out: Out<'_>) -> CommandResult {
     let mut settings = OfflineSettings::default();
     let path = single_path("check", read(&flags(), &mut settings, args)?)?;
+    if path == Path::new("v2store") && (!settings.data_dir.is_empty() || !path.exists()) {
+        if settings.data_dir.is_empty() {
+            return Err(Failure::usage("check v2store needs --data-dir"));
+        }
+        return v2_store::check(Path::new(&settings.data_dir), settings.wal_dir(), out);
+    }
     let checks = check::check(&path, settings.wal_dir(), settings.wait());
     let text = |check: &check::Check| match &check.found {
         Ok(found) => found.clone(),

@@ -11,6 +11,7 @@ use forebay_conformance::{
     peers::Release,
     session,
     target::{Target, TargetKind, require},
+    tools::Tool,
 };
 use forebay_proto::etcdserverpb::{
     AuthRoleAddRequest, AuthUserAddRequest, CompactionRequest, DowngradeRequest, HashRequest, MemberAddRequest,
@@ -138,6 +139,13 @@ async fn the_server_warns_of_v2_keys_in_the_log_and_in_a_snapshot() -> anyhow::R
             }
             write(&target, "by etcd").await?;
             target.stop().await?;
+            let checked = Tool::ours(&["check", "v2store", "--data-dir"])?.run(&[target.data_dir()]);
+            let expected = match (has_v2_key, snapshots) {
+                (false, _) => "No custom content found",
+                (true, 5) => "detected custom content in v2store",
+                (true, _) => "detected custom v2 content in WAL records",
+            };
+            assert!(checked.is_err() == has_v2_key && format!("{checked:?}").contains(expected), "{checked:?}");
             target.restart_as(TargetKind::Server, &["--log-level=warn"]).await?;
             assert_eq!(target.logs().contains("keys of etcd's v2 API"), has_v2_key, "{}", target.logs());
             if has_v2_key {

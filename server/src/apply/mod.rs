@@ -21,6 +21,7 @@ pub(crate) use entry::{old_announcement, read_entry};
 pub use machine::{ReplicatedState, RestoredState};
 pub use operation_counts::OperationCounts;
 pub use replica::Replica;
+pub use v2_data::is_v2_write;
 pub(crate) use v2_data::warn_of_v2_keys;
 
 use crate::lease::Grant;

@@ -362,6 +362,9 @@ fn retention_is_hours_a_duration_or_revisions() {
     assert_eq!(of(&["--auto-compaction-retention=2"]), hours(2));
     assert_eq!(of(&["--auto-compaction-retention=60m"]), hours(1));
     assert_eq!(of(&["--auto-compaction-retention=0"]), None);
+    let (without_mode, notices) = config(&["--auto-compaction-mode=", "--auto-compaction-retention=1"], &[]);
+    assert_eq!(without_mode.member.auto_compaction, None);
+    assert!(format!("{notices:?}").contains("history is never compacted"), "{notices:?}");
     assert_eq!(of(&["--auto-compaction-mode=revision", "--auto-compaction-retention=1h"]), None);
     assert_eq!(
         of(&["--auto-compaction-mode=revision", "--auto-compaction-retention=1000"]),

@@ -14,8 +14,6 @@ use crate::{
     logging::Level,
 };
 
-const MODES: &str = "--auto-compaction-mode takes periodic or revision";
-
 pub(super) fn auto_compaction(
     settings: &ServerSettings,
     findings: &mut Findings,
@@ -42,8 +40,16 @@ pub(super) fn auto_compaction(
             ))
             .hint("--auto-compaction-mode=revision takes revisions to keep, such as 1000")),
         },
-        "" => Err(Problem::new("undefined auto-compaction-mode").hint(MODES)),
-        other => Err(Problem::new(format!("unknown auto-compaction-mode {}", go::quote(other))).hint(MODES)),
+        // etcd accepts this up to 3.5, and never compacts.
+        "" => {
+            if retention != "0" {
+                let text = "history is never compacted: --auto-compaction-mode is empty";
+                findings.notice(Notice::new(Level::Warn, text).with("auto-compaction-retention", retention));
+            }
+            Ok(None)
+        }
+        other => Err(Problem::new(format!("unknown auto-compaction-mode {}", go::quote(other)))
+            .hint("--auto-compaction-mode takes periodic or revision")),
     }
 }
 
