@@ -5,6 +5,7 @@
 //! memory is a pointer for each key; the records belong to the keyspace.
 
 mod evaluation;
+mod unread;
 
 use std::{
     pin::Pin,
@@ -35,7 +36,10 @@ use forebay_edge::{
     listener::{MemoryExhausted, MemoryPermit, RequestMemory},
 };
 
-pub use self::evaluation::{blocking_keys, evaluate_blocking, txn_blocking_keys};
+pub use self::{
+    evaluation::{blocking_keys, evaluate_blocking, txn_blocking_keys},
+    unread::end_if_unread,
+};
 use crate::disk_threads::{self, DiskWork};
 
 /// The field of `RangeResponse` that holds the keys.
@@ -147,7 +151,9 @@ fn respond_with(result: RangeResult, base: &ResponseHeader, len: usize, permit: 
     let trailers = Some(grpc::trailers(&Status::ok("")));
     let _unpinning = cold.as_ref().map(unpin_regularly);
     let kvs = kvs.into_iter();
-    grpc::respond(Body::new(RangeBody { head, kvs, form, cold, _unpinning, loading: None, tail, trailers, permit }))
+    let body = Body::new(RangeBody { head, kvs, form, cold, _unpinning, loading: None, tail, trailers, permit });
+    // The permit of a shorter response covers its records.
+    grpc::respond(if len > 2 * PIECE_BYTES { end_if_unread(body) } else { body })
 }
 
 /// A message that is written while the client reads it. It holds no buffer between two pieces.
@@ -373,6 +379,15 @@ mod tests {
 
     fn everything() -> RangeRequest {
         RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_long_response_ends_when_its_client_has_stopped_reading() {
+        let result = keyspace(1000, 1000).reader().evaluate(|snapshot| eval::range(snapshot, &everything())).unwrap();
+        let mut body = respond(result, &BASE, &RequestMemory::default()).into_body();
+        assert!(body.frame().await.unwrap().unwrap().is_data());
+        tokio::time::sleep(Duration::from_secs(301)).await;
+        assert_eq!(body.frame().await.unwrap().unwrap().into_trailers().unwrap()["grpc-status"], "14");
     }
 
     #[tokio::test]

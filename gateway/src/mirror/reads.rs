@@ -149,7 +149,8 @@ pub(super) async fn range(
                 let _until_the_stream_ends = &unpinning;
                 Ok(chunk)
             });
-            ReadOutcome::answered(range::respond_stream(chunks, move || header(&state), at_once, memory))
+            let response = range::respond_stream(chunks, move || header(&state), at_once, memory);
+            ReadOutcome::answered(response.map(range::end_if_unread))
         }
         Err(MirrorReadError::Outside { .. }) => ReadOutcome::Pass(call, MirrorOutcome::Window),
         Err(MirrorReadError::Unmirrored) => ReadOutcome::Pass(call, MirrorOutcome::Uncovered),
