@@ -151,6 +151,12 @@ impl Keyspace {
         self.shared.advance(self.published());
     }
 
+    /// Publishes the tree again, because the one that readers see keeps alive what a compaction has removed. All writes
+    /// must be published.
+    pub fn republish(&mut self) {
+        self.advance(self.revision);
+    }
+
     /// Compacts without a hash, and publishes the new compacted revision at once. [`Keyspace::compact_step`] removes
     /// the old versions.
     pub(crate) fn raise_floor(&mut self, revision: i64) {

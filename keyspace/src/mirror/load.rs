@@ -16,10 +16,31 @@ use crate::{
 /// Memory for a live key in addition to its record: the version's header and the entries in the tree.
 const KEY_COST: usize = 120;
 
-/// Approximate memory use of a live version. With a file, a value that can leave memory does not count.
-pub(super) fn cost(version: &Version, has_file: bool) -> u64 {
-    let may_leave = has_file && KEPT_VALUES.allows_cold(version.key(), version.value_len());
-    (version.record_len() + KEY_COST - if may_leave { version.value_len() } else { 0 }) as u64
+/// Approximate memory use of live versions.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct LiveBytes {
+    /// What always stays in memory.
+    pub(super) kept: u64,
+    /// The values that can leave memory, because the mirror has a file.
+    pub(super) evictable: u64,
+}
+
+impl LiveBytes {
+    fn of(version: &Version, has_file: bool) -> LiveBytes {
+        let may_leave = has_file && KEPT_VALUES.allows_cold(version.key(), version.value_len());
+        let evictable = if may_leave { version.value_len() } else { 0 };
+        LiveBytes { kept: (version.record_len() + KEY_COST - evictable) as u64, evictable: evictable as u64 }
+    }
+
+    pub(super) fn add(&mut self, version: &Version, has_file: bool) {
+        let LiveBytes { kept, evictable } = LiveBytes::of(version, has_file);
+        (self.kept, self.evictable) = (self.kept + kept, self.evictable + evictable);
+    }
+
+    pub(super) fn remove(&mut self, version: &Version, has_file: bool) {
+        let LiveBytes { kept, evictable } = LiveBytes::of(version, has_file);
+        (self.kept, self.evictable) = (self.kept - kept, self.evictable - evictable);
+    }
 }
 
 /// The file into which a list is written.
@@ -40,7 +61,7 @@ pub struct MirrorLoader {
     ranges: Ranges,
     revision: i64,
     versions: Vec<Version>,
-    bytes: u64,
+    bytes: LiveBytes,
     scratch: Vec<u8>,
     file: Option<ListFile>,
     journal: Journal,
@@ -54,7 +75,7 @@ impl MirrorLoader {
             ranges,
             revision,
             versions: Vec::new(),
-            bytes: 0,
+            bytes: LiveBytes::default(),
             scratch: Vec::new(),
             file: None,
             journal: Journal::default(),
@@ -82,7 +103,7 @@ impl MirrorLoader {
 
     /// Approximate memory use of the records so far.
     pub fn bytes(&self) -> u64 {
-        self.bytes
+        self.bytes.kept
     }
 
     /// Number of records so far.
@@ -110,7 +131,7 @@ impl MirrorLoader {
         if !self.ranges.contains(&kv.key) {
             return Err(Desync::Foreign { key: key(), revision: kv.mod_revision });
         }
-        self.bytes += cost(&version, self.has_file());
+        self.bytes.add(&version, self.file.is_some());
         if let Some(file) = &mut self.file {
             file.next_sub = file.next_sub.wrapping_add(1);
             self.journal.added.push(version.clone());
@@ -124,7 +145,7 @@ impl MirrorLoader {
     }
 
     /// Returns the ranges, the memory use of the records, and a keyspace whose history begins at the list.
-    pub(super) fn finish(self) -> Result<(Ranges, u64, Keyspace), Desync> {
+    pub(super) fn finish(self) -> Result<(Ranges, LiveBytes, Keyspace), Desync> {
         let MirrorLoader { ranges, revision, mut versions, bytes, file, .. } = self;
         versions.sort_unstable_by(|a, b| a.key().cmp(b.key()));
         if let Some(twice) = versions.windows(2).find(|pair| pair[0].key() == pair[1].key()) {

@@ -41,7 +41,7 @@ pub use self::{
     trim::WindowLimits,
     window::{MirrorReadError, MirrorReader},
 };
-use self::{trim::WindowTrimmer, window::Window};
+use self::{load::LiveBytes, trim::WindowTrimmer, window::Window};
 use crate::{
     record::Version,
     revision::Revision,
@@ -57,8 +57,7 @@ pub struct Mirror {
     window: Arc<Window>,
     hub: Hub,
     trim: WindowTrimmer,
-    /// Approximate memory use of the live records.
-    live_bytes: u64,
+    live_bytes: LiveBytes,
     /// Set after a contradiction. The mirror then accepts no changes until it is filled again.
     desync: Option<Desync>,
     scratch: Vec<u8>,
@@ -77,9 +76,11 @@ impl Mirror {
 
     /// Creates a mirror from the keyspace in its file. The compacted revision of the keyspace is the floor.
     pub fn resume(keyspace: Keyspace, ranges: Ranges, limits: WindowLimits, max_request_bytes: usize) -> Mirror {
-        let mut live_bytes = 0;
+        let mut live_bytes = LiveBytes::default();
         keyspace.for_each_version(&KeyRange::all(), &mut |version, is_newest| {
-            live_bytes += if is_newest && !version.is_tombstone() { load::cost(version, true) } else { 0 };
+            if is_newest && !version.is_tombstone() {
+                live_bytes.add(version, true);
+            }
         });
         let window = keyspace.reader().history(keyspace.compacted_revision() + 1, usize::MAX);
         let journal = Some(Journal::default());
@@ -92,7 +93,16 @@ impl Mirror {
     fn over(keyspace: Keyspace, ranges: Ranges, limits: WindowLimits, max_request_bytes: usize) -> Mirror {
         let window = Arc::new(Window::new(keyspace.reader(), ranges));
         let (hub, trim) = (Hub::new(window.clone(), max_request_bytes), WindowTrimmer::new(limits));
-        Mirror { keyspace, window, hub, trim, live_bytes: 0, desync: None, scratch: Vec::new(), journal: None }
+        Mirror {
+            keyspace,
+            window,
+            hub,
+            trim,
+            live_bytes: LiveBytes::default(),
+            desync: None,
+            scratch: Vec::new(),
+            journal: None,
+        }
     }
 
     /// Takes the changes that the mirror's file does not have yet.
@@ -119,12 +129,17 @@ impl Mirror {
     /// count.
     pub fn bytes(&self) -> u64 {
         // The last batch stays whatever its size is. With a file, the values that it replaced can leave memory.
-        if self.journal.is_some() { self.lasting_bytes() } else { self.live_bytes + self.trim.bytes() }
+        if self.journal.is_some() { self.lasting_bytes() } else { self.bytes_with_values() }
+    }
+
+    /// The memory that the records and the window take if no value has left it.
+    pub fn bytes_with_values(&self) -> u64 {
+        self.live_bytes.kept + self.live_bytes.evictable + self.trim.bytes()
     }
 
     /// Like [`Mirror::bytes`], without what the last batch adds above the window's limit. The next batch frees that.
     pub fn lasting_bytes(&self) -> u64 {
-        self.live_bytes + self.trim.bytes().min(self.trim.limits().bytes)
+        self.live_bytes.kept + self.trim.bytes().min(self.trim.limits().bytes)
     }
 
     /// The contradiction that stopped the mirror, if any.
@@ -189,8 +204,7 @@ impl Mirror {
     pub fn trim(&mut self) {
         if self.needs_trim() {
             self.trim.step(&mut self.keyspace, 1000, self.journal.as_mut());
-            // The tree that readers see keeps the removed versions alive.
-            self.keyspace.advance(self.keyspace.revision());
+            self.keyspace.republish();
         }
     }
 
@@ -273,10 +287,10 @@ impl Mirror {
             Err(_) => return Err(Desync::Malformed { key: key(), revision: main }),
         };
         if !version.is_tombstone() {
-            self.live_bytes += load::cost(&version, self.journal.is_some());
+            self.live_bytes.add(&version, self.journal.is_some());
         }
         if let Some(live) = &live {
-            self.live_bytes -= load::cost(live, self.journal.is_some());
+            self.live_bytes.remove(live, self.journal.is_some());
         }
         self.keyspace.adopt(version, live);
         Ok(revision)

@@ -22,8 +22,7 @@ const CHANGE_COST: usize = 160;
 /// Changes that each step processes in addition to twice the number of new ones, so that the backlog always shrinks.
 const STEP_CHANGES: usize = 64;
 
-/// After a step has removed this much, the tree is published at once. Until then, the tree that readers see keeps the
-/// removed versions alive, and the next write may be far away.
+/// After a step has removed this much, the tree is published at once, because the next write may be far away.
 const REPUBLISH_BYTES: u64 = 1 << 20;
 
 /// The maximum size of the window. With a small window, more resumed watches and reads of old revisions go to the
@@ -131,7 +130,7 @@ impl WindowTrimmer {
             }
         }
         if freed >= REPUBLISH_BYTES {
-            keyspace.advance(keyspace.revision());
+            keyspace.republish();
         }
     }
 }

@@ -337,6 +337,7 @@ fn step(revision: i64, keyspace: &Mutex<Keyspace>, quotas: &Quotas, backend: &Ba
             let mark = BackendOp::Put(schema::finished_compaction(finished));
             backend.add_untracked([BackendOp::Compacted(removed), mark]);
             reach(Point::CompactFinish);
+            keyspace.republish();
             (finished >= revision, count)
         }
         CompactStep::Idle => (true, 0),

@@ -27,7 +27,7 @@ pub(super) struct Evacuation {
 impl Evacuation {
     /// Notes the mirror's size. If it has shrunk by a fifth, begins an evacuation once the old versions are removed.
     pub(super) fn observe(&mut self, mirror: &Mirror) {
-        let bytes = mirror.bytes();
+        let bytes = mirror.bytes_with_values();
         self.peak = self.peak.max(bytes);
         if self.peak - bytes >= FREED_MIN.max(self.peak / 5) {
             (self.peak, self.is_due) = (bytes, true);

@@ -299,6 +299,17 @@ fn a_resumed_mirror_removes_what_its_file_has_below_the_window() {
 }
 
 #[test]
+fn a_mirror_with_a_file_shrinks_by_the_values_that_are_deleted_and_compacted() {
+    let mut mirror = Mirror::resume(Restore::new(Some(9)).finish(9), Ranges::all(), WIDE, 0);
+    mirror.apply(&[put("a", &"v".repeat(10_000), 10, 1, 10)]).unwrap();
+    assert!(mirror.bytes() < 1000 && mirror.bytes_with_values() > 10_000);
+    mirror.apply(&[delete("a", 11), put("b", "1", 12, 1, 12)]).unwrap();
+    assert!(mirror.bytes_with_values() > 10_000);
+    mirror.set_compacted(12);
+    assert!(mirror.bytes_with_values() < 1000);
+}
+
+#[test]
 fn the_last_batch_stays_however_large() {
     let mut mirror = mirror(WindowLimits { bytes: 1, revisions: 1 });
     let mut client = Client::new(mirror.hub());
