@@ -76,6 +76,7 @@ pub(super) struct PartialResponse {
     record_bytes: usize,
     /// The revision at which the next read continues.
     pub(super) next: i64,
+    compacted: i64,
 }
 
 impl PartialResponse {
@@ -88,7 +89,14 @@ impl PartialResponse {
     pub(super) fn add(&mut self, slice: &HistorySlice) {
         let change = |&(batch, at): &(u32, u32)| slice.batches[batch as usize].changes[at as usize].clone();
         self.changes.extend(slice.watched.iter().map(change));
-        (self.revisions, self.record_bytes, self.next) = (slice.revisions, slice.record_bytes, slice.next);
+        (self.revisions, self.record_bytes) = (slice.revisions, slice.record_bytes);
+        (self.next, self.compacted) = (slice.next, slice.compacted);
+    }
+
+    /// A slice that continues this response, and has no events of its own yet.
+    fn continued(&self) -> HistorySlice {
+        let PartialResponse { revisions, record_bytes, next, compacted, .. } = *self;
+        HistorySlice { revisions, record_bytes, next, compacted, ..HistorySlice::default() }
     }
 }
 
@@ -123,9 +131,10 @@ pub(super) struct HistorySlice {
 }
 
 impl HistorySlice {
-    /// Returns true if the response has events, and room for more.
-    pub(super) fn is_partial(&self) -> bool {
-        self.revisions > 0 && !self.is_full
+    /// Returns true if the response has room for more events, and few enough to keep a copy of them.
+    pub(super) fn may_wait(&self, partial: Option<&PartialResponse>) -> bool {
+        let events = self.watched.len() + partial.map_or(0, |partial| partial.changes.len());
+        !self.is_full && (1..SHARED_CHANGES_MIN).contains(&events)
     }
 
     /// Returns true if this read has found no event.
@@ -201,19 +210,21 @@ pub(super) fn read(
         false => Vec::new(),
     };
     // Check the limits after reading the changes. They are raised before changes are removed, so no gap is missed.
-    let (compacted, unsent) = (history.compacted(), partial.map_or(next, PartialResponse::first));
-    if unsent < compacted {
+    let (compacted, retained) = (history.compacted(), history.retained());
+    if let Some(partial) = partial.filter(|partial| partial.first() < compacted.max(retained)) {
+        // The history no longer has these events, so they are sent now.
+        return HistoryRead::Slice(HistorySlice { is_full: true, ..partial.continued() });
+    }
+    if next < compacted {
         return HistoryRead::Compacted(compacted);
     }
-    if unsent < history.retained() {
+    if next < retained {
         return HistoryRead::Outside;
     }
     // Other reads wait while a slice is loaded.
     let bytes_max = bytes_max.min(history.cold_values().map_or_else(|| history.slice_bytes_max(), |_| PACED_BYTES_MAX));
-    let mut slice = HistorySlice { next: next.max(current + 1), batches, compacted, ..HistorySlice::default() };
-    if let Some(partial) = partial {
-        (slice.revisions, slice.record_bytes) = (partial.revisions, partial.record_bytes);
-    }
+    let begun = partial.map(PartialResponse::continued).unwrap_or_default();
+    let mut slice = HistorySlice { next: next.max(current + 1), batches, compacted, ..begun };
     let (mut last, mut last_watched, mut scanned) = (0, 0, 0);
     'slice: for (batch, number) in slice.batches.iter().zip(0..) {
         let from = batch.changes.len() - batch.since(next).len();

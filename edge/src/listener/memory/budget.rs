@@ -45,8 +45,6 @@ pub(crate) struct MemoryBudget {
     start: Instant,
     /// The number of requests that wait for memory.
     pub(super) waiting: AtomicUsize,
-    /// How many small and large reservations have been made by requests that were ready to wait.
-    served: [AtomicUsize; 2],
     /// The memory, in units, that responses may take while they wait.
     pub(super) waiting_room: Arc<Semaphore>,
     /// Set when a request was refused for lack of memory. The next search for slow connections clears it.
@@ -78,7 +76,6 @@ impl MemoryBudget {
             stall_timeout: limits.answer_timeout,
             start: Instant::now(),
             waiting: AtomicUsize::new(0),
-            served: Default::default(),
             waiting_room: Arc::new(Semaphore::new(half / 2)),
             refused: AtomicBool::new(false),
             open: Mutex::default(),
@@ -96,11 +93,6 @@ impl MemoryBudget {
         let units = bytes.div_ceil(UNIT);
         let is_large = units > 2 * self.units[LARGE] / LARGE_PART;
         MemoryShare { units: u32::try_from(units.min(self.units[LARGE])).unwrap_or(u32::MAX), is_large }
-    }
-
-    /// A number that changes whenever the line for such a share moves.
-    pub(super) fn served(&self, share: MemoryShare) -> &AtomicUsize {
-        &self.served[usize::from(share.is_large)]
     }
 
     /// Closes connections that are too slow for the memory that they hold, if other requests need memory. Call this
@@ -192,7 +184,6 @@ impl ExchangeMemory {
             half = take(SMALL), if !share.is_large => half,
             half = take(LARGE) => half,
         };
-        budget.served(share).fetch_add(1, Ordering::Relaxed);
         ReservedUnits::new(self, share.units, half)
     }
 

@@ -191,7 +191,8 @@ impl WatchStream {
         }
         watcher.scanned.add(slice.changes);
         let work = slice.changes.max(1) + wide_keys.unwrap_or(0);
-        if slice.is_partial() && slice.next <= watcher.created_at {
+        // A mirror may not have reached the revision at which the watcher was created.
+        if slice.may_wait(partial.as_deref()) && slice.next <= watcher.created_at.min(history.revision()) {
             let mut partial = partial.unwrap_or_default();
             partial.add(&slice);
             (watcher.sync, watcher.partial) = (SyncState::Unsynced { entry, next: partial.first() }, Some(partial));

@@ -246,6 +246,18 @@ fn a_dropped_stream_leaves_nothing_behind() {
 }
 
 #[test]
+fn past_events_do_not_wait_for_a_history_that_lags() {
+    let world = World::new();
+    world.put("a", "2");
+    let mut client = world.open();
+    client.stream.record_revision(4);
+    client.watch(WatchCreateRequest { start_revision: 2, ..on_key("a") });
+    let mut out = BytesMut::new();
+    assert!((0..3).any(|_| client.poll(&mut out, 1 << 20) == StreamPoll::Idle));
+    assert_eq!(revisions(&decode(out)), [2]);
+}
+
+#[test]
 fn b45_a_watcher_starts_after_the_known_revision_of_the_store() {
     let world = World::new();
     let mut client = world.open();

@@ -135,15 +135,27 @@ fn b05_only_revisions_with_events_count_towards_the_thousand_of_a_response() {
 }
 
 #[test]
-fn a_compaction_of_events_that_were_read_but_not_sent_ends_the_watcher() {
-    let (world, written) = with_sparse_events(2, 20_000);
+fn events_that_were_read_before_a_compaction_are_sent() {
+    for (compacted, then) in [(4, "0@200004 w=v@100004(was v)"), (100_000, "0@0 canceled compacted=100000")] {
+        let (world, _) = with_sparse_events(2, 100_000);
+        let mut client = world.open();
+        client.watch(WatchCreateRequest { prev_kv: true, ..on_sparse_events() });
+        let mut out = BytesMut::new();
+        assert_eq!((client.poll(&mut out, 1), out.len()), (StreamPoll::Yield, 0), "the second event is not found yet");
+        world.store.compact(compacted);
+        assert_eq!(client.shown(), ["0@200004 w=v@3", then]);
+    }
+}
+
+#[test]
+fn a_very_large_revision_is_sent_without_waiting_for_later_events() {
+    let world = World::new();
+    world.txn(&vec![put("w", ""); 5000]);
+    (0..1500).for_each(|_| _ = world.put("other", "v"));
+    world.put("w", "");
     let mut client = world.open();
-    client.create(on_sparse_events());
-    let mut out = BytesMut::new();
-    (0..3).for_each(|_| _ = client.poll(&mut out, 1));
-    assert!(decode(out).iter().all(|response| response.created), "the second event is not found yet");
-    world.store.compact(written[0] + 1);
-    assert_eq!(client.shown(), ["0@0 canceled compacted=4"]);
+    client.watch(WatchCreateRequest { start_revision: 2, ..on_key("w") });
+    assert_eq!(Vec::from_iter(client.read().iter().map(|response| response.events.len())), [5000, 1]);
 }
 
 #[test]
