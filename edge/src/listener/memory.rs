@@ -10,11 +10,13 @@
 //! Data that was given to a connection still uses memory. If the client's window is too small for its last byte, all of
 //! it stays in the buffers. So the permit is [attached to the bytes](MemoryPermit::with) until they are freed.
 //!
-//! This file has the handles that requests use. [`budget`] does the accounting, and [`progress`] finds slow clients.
+//! This file has the handles that requests use. [`budget`] does the accounting, [`read_line`] orders the reads that
+//! wait, and [`progress`] finds slow clients.
 
 pub(super) mod backlog;
 pub(super) mod budget;
 mod progress;
+mod read_line;
 
 use std::{
     sync::{
@@ -188,28 +190,16 @@ impl RequestMemory {
         let units = u32::try_from((CALL_BYTES + kept_bytes).div_ceil(UNIT)).map_err(|_| self.refuse())?;
         let exchange = self.exchange.as_ref().filter(|_| self.reads_may_wait).ok_or_else(|| self.refuse())?;
         let room = Arc::clone(&exchange.budget().waiting_room).try_acquire_many_owned(units);
-        let (room, memory) = (room.map_err(|_| self.refuse())?, self.clone());
+        let (room, memory, exchange) = (room.map_err(|_| self.refuse())?, self.clone(), Arc::clone(exchange));
         Ok(async move {
             let _room = room;
+            let line = exchange.budget().read_line(memory.needed_for(bytes));
             tokio::select! {
                 biased;
-                permit = memory.hold(bytes) => Ok(permit),
-                _ = tokio::time::timeout(READ_WAIT_MAX, memory.stalled(bytes)) => Err(memory.refuse()),
+                permit = line.in_turn(memory.hold(bytes)) => Ok(permit),
+                _ = tokio::time::timeout(READ_WAIT_MAX, line.stalled(READ_STALL_MAX)) => Err(memory.refuse()),
             }
         })
-    }
-
-    /// Waits until the line for this many bytes has not moved for [`READ_STALL_MAX`].
-    async fn stalled(&self, bytes: usize) {
-        let served =
-            || self.counted(bytes).map(|(exchange, share)| exchange.budget().served(share).load(Ordering::Relaxed));
-        loop {
-            let before = served();
-            tokio::time::sleep(READ_STALL_MAX).await;
-            if served() == before {
-                return;
-            }
-        }
     }
 
     /// Reserves memory as soon as there is enough, in the order of the calls.
@@ -457,6 +447,21 @@ mod tests {
         let outcomes = futures::future::join_all(reads).await;
         assert_eq!(outcomes[..8], [Ok(()); 8]);
         assert_eq!(outcomes[8..], [Err(READ_WAIT_MAX); 2]);
+    }
+
+    #[tokio::test]
+    async fn a_line_of_lists_delays_other_responses_by_one_list() {
+        let memory = RequestMemory::with_budget(2 << 20);
+        let mut all: Vec<MemoryPermit> = (0..8).map(|_| memory.try_hold(256 << 10).unwrap()).collect();
+        let mut lists: Vec<_> = (0..20).map(|_| Box::pin(memory.queue_for_read(256 << 10, 0).unwrap())).collect();
+        let (mut event, mut get) =
+            (Box::pin(memory.hold(30 << 10)), Box::pin(memory.queue_for_read(30 << 10, 0).unwrap()));
+        for list in &mut lists {
+            assert!(poll!(list).is_pending());
+        }
+        assert!(poll!(&mut event).is_pending() && poll!(&mut get).is_pending());
+        all.truncate(6);
+        assert!(poll!(&mut event).is_ready() && poll!(&mut get).is_ready());
     }
 
     #[tokio::test]

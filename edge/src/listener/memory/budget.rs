@@ -18,7 +18,7 @@ use std::{
 use parking_lot::Mutex;
 use tokio::{sync::Semaphore, time::Instant};
 
-use super::progress::TransferProgress;
+use super::{progress::TransferProgress, read_line::ReadLine};
 use crate::{
     listener::{connection_limiter::ConnectionPermit, limits::ListenerLimits, upload_turns::UploadTurn},
     process_memory::{ResidentGate, resident},
@@ -47,6 +47,8 @@ pub(crate) struct MemoryBudget {
     pub(super) waiting: AtomicUsize,
     /// The memory, in units, that responses may take while they wait.
     pub(super) waiting_room: Arc<Semaphore>,
+    /// The lines of reads, one for each power of two of their size.
+    read_lines: [ReadLine; u32::BITS as usize + 1],
     /// Set when a request was refused for lack of memory. The next search for slow connections clears it.
     refused: AtomicBool,
     open: Mutex<OpenExchanges>,
@@ -77,6 +79,7 @@ impl MemoryBudget {
             start: Instant::now(),
             waiting: AtomicUsize::new(0),
             waiting_room: Arc::new(Semaphore::new(half / 2)),
+            read_lines: std::array::from_fn(|_| ReadLine::default()),
             refused: AtomicBool::new(false),
             open: Mutex::default(),
             gate: limits.max_resident_bytes.map(|limit| ResidentGate::new(limit, resident)),
@@ -93,6 +96,11 @@ impl MemoryBudget {
         let units = bytes.div_ceil(UNIT);
         let is_large = units > 2 * self.units[LARGE] / LARGE_PART;
         MemoryShare { units: u32::try_from(units.min(self.units[LARGE])).unwrap_or(u32::MAX), is_large }
+    }
+
+    /// The line for reads of this many bytes.
+    pub(super) fn read_line(&self, bytes: usize) -> &ReadLine {
+        &self.read_lines[(u32::BITS - self.share_of(bytes).units.leading_zeros()) as usize]
     }
 
     /// Closes connections that are too slow for the memory that they hold, if other requests need memory. Call this
