@@ -194,7 +194,7 @@ dump-logs can also read the log of a running member, and space can fetch a snaps
 space prints objects, average size, uncompacted revisions and their product, which is the space they take;
 its share of the db; and CHURN, the share of the writes since the last compaction. `verify` restores a
 snapshot, checks every file and compares the history. `check` reports damage and how to repair it.
-`check v2store` fails if clients have written with etcd's v2 API.
+`check v2store` fails if clients have written keys with etcd's v2 API.
 
 heal repairs a damaged member of a cluster that still has a quorum without it. It removes the member, adds one
 with a new ID, and sets the old files aside. Start the member as before, and the leader sends it all data.

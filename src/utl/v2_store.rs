@@ -1,5 +1,5 @@
-//! `check v2store` of etcdutl 3.5: finds out if clients have written with etcd's v2 API. Runbooks call it before an
-//! upgrade, because later releases of etcd and Forebay do not keep such keys.
+//! `check v2store` of etcdutl 3.5: finds out if clients have written keys with etcd's v2 API. Runbooks call it before
+//! an upgrade, because later releases of etcd and Forebay do not keep such keys.
 
 use std::{path::Path, sync::Arc};
 

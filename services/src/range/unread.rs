@@ -5,7 +5,7 @@
 
 use std::{
     pin::Pin,
-    sync::Arc,
+    sync::{Arc, Weak},
     task::{Context, Poll},
     time::Duration,
 };
@@ -22,9 +22,10 @@ use tonic::Status;
 const UNREAD_MAX: Duration = Duration::from_secs(300);
 
 /// Drops the body when its client has read nothing for five minutes. If the client reads on, it gets UNAVAILABLE.
+/// Inside a message, Go's and Rust's clients report an unexpected end instead.
 pub fn end_if_unread(body: Body) -> Body {
     let state = Arc::new(Mutex::new(ReadState { body: Some(body), unread_since: Some(Instant::now()) }));
-    let timer = AbortOnDropHandle::new(tokio::spawn(drop_when_unread(Arc::clone(&state))));
+    let timer = AbortOnDropHandle::new(tokio::spawn(drop_when_unread(Arc::downgrade(&state))));
     Body::new(WatchedBody { state, has_failed: false, _timer: timer })
 }
 
@@ -36,10 +37,10 @@ struct ReadState {
 }
 
 /// Runs in a task, because a body is not polled while its client does not read.
-async fn drop_when_unread(state: Arc<Mutex<ReadState>>) {
-    loop {
-        let since = state.lock().unread_since;
+async fn drop_when_unread(state: Weak<Mutex<ReadState>>) {
+    while let Some(since) = state.upgrade().map(|state| state.lock().unread_since) {
         time::sleep_until(since.unwrap_or_else(Instant::now) + UNREAD_MAX).await;
+        let Some(state) = state.upgrade() else { return };
         let mut state = state.lock();
         if since.is_some() && state.unread_since == since {
             state.body = None;
