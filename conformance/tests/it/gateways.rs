@@ -41,6 +41,7 @@ tests! {
         within(revoke_rights(TargetKind::Server));
     Light a_gateway_is_as_healthy_with_auth_as_without;
     Light json_errors_have_the_format_of_the_release_behind_the_gateway;
+    Light keys_only_has_leases_if_the_release_behind_the_gateway_returns_them;
     Light g7_a_lease_ends_with_the_client_that_kept_it_through_a_gateway;
     OwnCore g13_gateways_are_restarted_one_by_one_and_etcds_own_client_sees_no_call_fail;
     Light g14_a_cluster_of_both_kinds_is_mirrored_as_one;
@@ -388,6 +389,27 @@ async fn json_errors_have_the_format_of_the_release_behind_the_gateway() -> anyh
         assert_eq!(error(gateway.client).await?, error(target.client).await?, "{kind}");
         Ok(())
     })
+    .await
+}
+
+async fn keys_only_has_leases_if_the_release_behind_the_gateway_returns_them() -> anyhow::Result<()> {
+    for_each_installed(
+        [Release::V3_5_33, Release::V3_6_14, Release::V3_7].map(TargetKind::GatewayOverEtcd),
+        async |kind| {
+            require(&[kind])?;
+            let target = Target::start(kind, &[]).await?;
+            Call::post("/v3/lease/grant", r#"{"ID":7,"TTL":600}"#).send(target.member).await?;
+            Call::post("/v3/kv/put", r#"{"key":"YQ==","lease":7}"#).send(target.member).await?;
+            let keys = async |at| {
+                let answer = Call::post("/v3/kv/range", r#"{"key":"YQ==","keys_only":true}"#).send(at).await?;
+                anyhow::Ok(serde_json::from_slice::<serde_json::Value>(&answer.body)?["kvs"].take())
+            };
+            let direct = keys(target.member).await?;
+            assert_eq!(direct[0]["lease"] == "7", kind.release() != Some(Release::V3_7), "{kind}: {direct}");
+            assert_eq!(keys(target.client).await?, direct, "{kind}");
+            Ok(())
+        },
+    )
     .await
 }
 

@@ -43,6 +43,13 @@ fn is_overridden(headers: &HeaderMap) -> bool {
     is_form && !method.is_empty() && !method.eq_ignore_ascii_case(b"POST")
 }
 
+/// Returns true for clients that recognize errors only in the format of etcd 3.5. Patroni 3 would otherwise not log in
+/// again, and lose its leader key. Its later releases read both formats.
+fn needs_legacy_errors(headers: &HeaderMap) -> bool {
+    let agent = headers.get(header::USER_AGENT).map(HeaderValue::as_bytes).unwrap_or_default();
+    agent.starts_with(b"Patroni/") || agent.starts_with(b"etcd3-py/")
+}
+
 impl HttpState {
     /// The size of the longest JSON value that is buffered.
     pub(super) fn json_bytes_max(&self) -> usize {
@@ -51,13 +58,15 @@ impl HttpState {
 
     /// Handles a request under `/v3/`.
     pub(super) async fn json(&self, path: &str, request: Request) -> Response {
-        let error = |status: &Status| self.probes.json_dialect().unary_error(status);
+        let is_old_client = needs_legacy_errors(request.headers());
+        let dialect = || if is_old_client { JsonDialect::Legacy } else { self.probes.json_dialect() };
+        let error = |status: &Status| dialect().unary_error(status);
         match Route::find(path) {
             None => error(&Status::not_found("Not Found")),
             Some(_) if request.method() != Method::POST || is_overridden(request.headers()) => {
                 error(&Status::unimplemented("Method Not Allowed"))
             }
-            Some(route) if route.server_streaming() => match self.stream(route, request).await {
+            Some(route) if route.server_streaming() => match self.stream(route, request, dialect()).await {
                 Ok(response) => response,
                 Err(status) => error(&status),
             },
@@ -109,8 +118,7 @@ impl HttpState {
 
     /// Makes a streaming call. The HTTP status depends on the first message, so the response's head waits for that
     /// message.
-    async fn stream(&self, route: &'static Route, request: Request) -> Result<Response, Status> {
-        let dialect = self.probes.json_dialect();
+    async fn stream(&self, route: &'static Route, request: Request, dialect: JsonDialect) -> Result<Response, Status> {
         let Metadata { headers, timeout } = Metadata::of(&request)?;
         let deadline = timeout.map(|timeout| Instant::now() + timeout);
         let memory = RequestMemory::of(request.extensions()).for_json();

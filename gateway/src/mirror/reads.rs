@@ -21,7 +21,7 @@ use std::{sync::Arc, time::Duration};
 
 use forebay_edge::{Response, grpc, listener::RequestMemory, trace};
 use forebay_keyspace::{
-    check,
+    RecordForm, check,
     eval::{RangeResult, ResultChunks},
     mirror::{MirrorReadError, MirrorReader},
 };
@@ -123,7 +123,7 @@ pub(super) async fn range(
         Err(NotServable::Pass(why)) => return Ok(ReadOutcome::Pass(call, why)),
         Err(NotServable::Unavailable(status)) => return Err(CallFailure::Refused(status)),
     }
-    let result = if let Some(keys) = range::blocking_keys(&request, serving.reader.keyspace()) {
+    let mut result = if let Some(keys) = range::blocking_keys(&request, serving.reader.keyspace()) {
         let (reader, request) = (serving.reader.clone(), request.clone());
         let evaluated = range::evaluate_blocking(keys, move || form.evaluate(&reader, &request)).boxed().await;
         evaluated.map_err(|error| CallFailure::Broken(error.into()))?
@@ -132,6 +132,12 @@ pub(super) async fn range(
     };
     if !state.is_serving(&serving) {
         return Ok(ReadOutcome::Pass(call, MirrorOutcome::Absent));
+    }
+    if let Ok(EvaluatedRange::Whole(result)) = &mut result
+        && result.form == RecordForm::KeyOnly
+        && state.caller.upstream().lists_keys_with_leases()
+    {
+        result.form = RecordForm::WithoutValue;
     }
     Ok(match result {
         Ok(EvaluatedRange::Whole(result)) if result.cold.is_some() => {

@@ -6,6 +6,8 @@ use super::Upstream;
 
 /// The first etcd release with RangeStream.
 const STREAMS_SINCE: (u32, u32, u32) = (3, 7, 0);
+/// The first etcd release that returns no leases for `keys_only`.
+const KEYS_WITHOUT_LEASES_SINCE: (u32, u32, u32) = (3, 7, 0);
 /// The version that is assumed for a member that tells its status only to root. Older releases tell it to everyone.
 const RESTRICTED_STATUS_SINCE: (u32, u32, u32) = (3, 5, 16);
 
@@ -19,6 +21,11 @@ impl Upstream {
         };
         let lowest = pool.statuses().iter().map(|status| parse(&status.version)).min();
         lowest.or_else(|| pool.0.is_status_restricted.load(Ordering::Relaxed).then_some(RESTRICTED_STATUS_SINCE))
+    }
+
+    /// Returns whether a range with `keys_only` has the leases of its keys.
+    pub(crate) fn lists_keys_with_leases(&self) -> bool {
+        self.version().is_some_and(|version| version < KEYS_WITHOUT_LEASES_SINCE)
     }
 
     /// Returns whether every member supports RangeStream.

@@ -230,11 +230,12 @@ fn check_metadata<'h>(member: &Member, headers: &'h HeaderMap) -> Result<Option<
 }
 
 /// The refusal of a request that a learner does not serve. etcd's Go client tries another endpoint only if the code is
-/// that of its own release, and the code has changed in 3.6.
+/// that of its own release, and the code has changed in 3.6. Clients that name no release, such as jetcd, need the old
+/// code too.
 fn learner_refusal(headers: &HeaderMap) -> Status {
     let error = Error::NotSupportedForLearner;
     let version = grpc::field(headers, &grpc::CLIENT_API_VERSION);
-    let is_old = version.is_some_and(|version| version == "3.4" || version == "3.5");
+    let is_old = version.is_none_or(|version| version == "3.4" || version == "3.5");
     Status::new(if is_old { Code::Unavailable } else { error.code() }, error.message())
 }
 

@@ -14,13 +14,14 @@ use forebay_storage::disk::{Disk, OsDisk};
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use prost::Message as _;
 use tokio::{io::AsyncReadExt as _, net::TcpStream};
+use tonic::Code;
 
 use crate::{
     auth::{log_in, set_up_auth},
     peer_port::{headers, peer_request},
     support::{
-        LIMIT, Node, StoppedNode, copy_dir, error, eventually, get, grant, leased, new_dir, put, refusal, watch_create,
-        watching_all,
+        LIMIT, Node, StoppedNode, copy_dir, error, eventually, get, grant, leased, metadata, new_dir, put, refusal,
+        watch_create, watching_all,
     },
 };
 
@@ -455,8 +456,13 @@ async fn a_learner_joins_serves_limited_requests_and_is_promoted_through_a_follo
     })
     .await;
     assert_eq!(learner.member.id(), id);
-    assert_eq!(refusal(learner.put(put("a", "1")).await), error(Error::NotSupportedForLearner));
-    assert_eq!(refusal(learner.range(get("k1")).await), error(Error::NotSupportedForLearner));
+    let (code, text) = error(Error::NotSupportedForLearner);
+    for (version, code) in [(None, Code::Unavailable), (Some("3.5"), Code::Unavailable), (Some("3.6"), code)] {
+        let headers = || version.map(|version| metadata("client-api-version", version.as_bytes())).unwrap_or_default();
+        let written = learner.call_with::<PutResponse>("/etcdserverpb.KV/Put", headers(), &put("a", "1")).await;
+        let read = learner.call_with::<RangeResponse>("/etcdserverpb.KV/Range", headers(), &get("k1")).await;
+        assert_eq!([refusal(written), refusal(read)], [(code, text.clone()), (code, text.clone())], "{version:?}");
+    }
     let read = learner.range(RangeRequest { serializable: true, ..get("k1") }).await.unwrap();
     assert_eq!(read.kvs.len(), 1);
     assert!(learner.status(StatusRequest {}).await.unwrap().is_learner);
