@@ -115,6 +115,11 @@ impl ColdTier {
         *self.store.lock() = Some(store);
     }
 
+    /// Lets go of the db file. No version may be cold any more.
+    pub(crate) fn close(&self) {
+        *self.store.lock() = None;
+    }
+
     /// Must be called before a version up to this revision becomes cold.
     pub(crate) fn extend_to(&self, revision: i64) {
         self.upto.fetch_max(revision, Ordering::Relaxed);

@@ -37,7 +37,7 @@ pub(super) mod watch_protocol;
 
 use std::{sync::Arc, time::Duration};
 
-use forebay_keyspace::mirror::{Desync, Mirror, MirrorLoader, Ranges};
+use forebay_keyspace::mirror::{Desync, DroppedMirror, Mirror, MirrorLoader, Ranges};
 use forebay_proto::{
     Error,
     etcdserverpb::{StatusRequest, StatusResponse},
@@ -85,6 +85,8 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(30);
 const ORPHANED_MAX: Duration = Duration::from_secs(5);
 /// How long streams may take to tell their clients that the watchers are compacted.
 const PURGE_GRACE: Duration = Duration::from_millis(500);
+/// How long a dropped mirror stays readable. After that, only streams whose clients do not read refer to it.
+const DROPPED_GRACE: Duration = Duration::from_secs(10);
 
 /// The keys that are mirrored, and the reason.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -260,7 +262,13 @@ impl MirrorFeed {
             self.end_streams().await;
             self.reached = Arc::default();
         }
-        (self.mirror, self.file, self.saved_cluster) = (None, None, None);
+        if let Some(dropped) = self.mirror.take().map(DroppedMirror::from) {
+            tokio::spawn(async {
+                time::sleep(DROPPED_GRACE).await;
+                tokio::task::spawn_blocking(|| dropped.free());
+            });
+        }
+        (self.file, self.saved_cluster) = (None, None);
         self.state.metrics.filled(0);
     }
 

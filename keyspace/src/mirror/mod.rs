@@ -18,6 +18,7 @@
 //! no more changes until it is filled again. Readers still see the state from before the contradiction.
 
 mod desync;
+mod dropped;
 mod journal;
 mod load;
 mod ranges;
@@ -35,6 +36,7 @@ use forebay_proto::{
 
 pub use self::{
     desync::{Desync, Key},
+    dropped::DroppedMirror,
     journal::{Journal, KEPT_VALUES},
     load::{ListFile, MirrorLoader},
     ranges::Ranges,

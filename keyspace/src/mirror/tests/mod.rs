@@ -284,6 +284,17 @@ fn a_value_that_leaves_the_window_is_freed_without_another_write() {
 }
 
 #[test]
+fn a_dropped_mirror_is_freed_although_a_stream_still_refers_to_it() {
+    let (mirror, big) = with_big_value(WIDE);
+    let mut client = Client::new(mirror.hub());
+    client.watch(on_key("a"));
+    let dropped = DroppedMirror::from(mirror);
+    assert!(big.is_shared());
+    dropped.free();
+    assert!(!big.is_shared());
+}
+
+#[test]
 fn a_resumed_mirror_removes_what_its_file_has_below_the_window() {
     let mut restore = Restore::new(Some(9));
     let revision = |main| Revision { main, sub: 0 };
