@@ -40,9 +40,9 @@ pub const SHORT: usize = 16 << 10;
 const STEP: usize = 64 << 10;
 /// The memory for a message and its JSON, in relation to the size of the message.
 const JSON_FACTOR: usize = 3;
-/// How long a read waits for the memory of its response while its line does not move, and how long it waits at most.
-/// Clients that reload together, such as the workers of a proxy, need more than the first time.
+/// How long a read waits for the memory of its response while its line does not move.
 const READ_STALL_MAX: Duration = Duration::from_secs(5);
+/// How long it waits in a line that moves. Clients that reload together, such as the workers of a proxy, need this.
 const READ_WAIT_MAX: Duration = Duration::from_secs(30);
 /// The memory of a call that waits, without its data.
 const CALL_BYTES: usize = 4 << 10;
