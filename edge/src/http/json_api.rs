@@ -46,8 +46,9 @@ fn is_overridden(headers: &HeaderMap) -> bool {
 /// Returns true for clients that recognize errors only in the format of etcd 3.5. Patroni 3 would otherwise not log in
 /// again, and lose its leader key. Its later releases read both formats.
 fn needs_legacy_errors(headers: &HeaderMap) -> bool {
-    let agent = headers.get(header::USER_AGENT).map(HeaderValue::as_bytes).unwrap_or_default();
-    agent.starts_with(b"Patroni/") || agent.starts_with(b"etcd3-py/")
+    let is_sent = |name: &str, agent: &[u8]| headers.get(name).is_some_and(|value| value.as_bytes().starts_with(agent));
+    // etcd3-py misspells the name of the field.
+    is_sent("user-agent", b"Patroni/") || is_sent("user_agent", b"etcd3-py/")
 }
 
 impl HttpState {

@@ -92,9 +92,13 @@ async fn errors_take_the_shape_of_older_releases_on_request() {
 #[tokio::test]
 async fn clients_that_know_only_the_older_errors_get_those() {
     let (front, _) = front();
-    for (agent, is_old) in [("Patroni/3.3.2 Python/3.11.2 Linux", true), ("etcd3-py/0.1.6", true), ("curl/8", false)] {
+    for (name, agent, is_old) in [
+        ("user-agent", "Patroni/3.3.2 Python/3.11.2 Linux", true),
+        ("user_agent", "etcd3-py/0.1.6", true),
+        ("user-agent", "curl/8", false),
+    ] {
         for (path, field) in [("/v3/kv/range", r#""error":"etcdserver"#), ("/v3/maintenance/snapshot", "grpc_code")] {
-            let answer = ask(&front, with_header(post(path, "{}"), "user-agent", agent)).await;
+            let answer = ask(&front, with_header(post(path, "{}"), name, agent)).await;
             assert_eq!(answer.body.contains(field), is_old, "{agent}: {}", answer.body);
         }
     }
