@@ -6,7 +6,7 @@ use std::sync::{Arc, Weak};
 use super::Mirror;
 use crate::{shared::SharedKeyspace, store::Keyspace, tree::Tree};
 
-/// What readers and watch streams still hold of a dropped mirror. This handle holds nothing itself.
+/// A weak handle to the keyspace of a dropped mirror, which readers and watch streams may still hold.
 pub struct DroppedMirror(Weak<SharedKeyspace>);
 
 impl From<Mirror> for DroppedMirror {

@@ -19,7 +19,7 @@ const KEY_COST: usize = 120;
 /// Approximate memory use of live versions.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct LiveBytes {
-    /// What always stays in memory.
+    /// The bytes that always stay in memory.
     pub(super) kept: u64,
     /// The values that can leave memory, because the mirror has a file.
     pub(super) evictable: u64,
