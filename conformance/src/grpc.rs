@@ -37,7 +37,7 @@ pub(crate) async fn save_snapshot(mut chunks: Streaming<SnapshotResponse>, path:
 
 /// A codec that passes encoded messages through.
 #[derive(Clone, Copy)]
-pub(crate) struct RawCodec;
+pub struct RawCodec;
 
 impl Codec for RawCodec {
     type Encode = Bytes;

@@ -38,7 +38,7 @@ pub mod peers;
 mod process;
 pub mod target;
 
-mod grpc;
+pub mod grpc;
 pub mod outcome;
 pub mod session;
 pub mod streams;

@@ -8,27 +8,29 @@ use std::{
     time::Duration,
 };
 
-use anyhow::{Context as _, ensure};
+use anyhow::{Context as _, bail, ensure};
 use forebay_conformance::{
     cluster::{Cluster, SLOW_ELECTIONS},
     faulty_proxy::{FaultyProxy, NetworkFaults, SharedFaults},
     gateways::Gateway,
+    grpc::RawCodec,
     http::Call,
     peers::{self, Release},
     session,
     target::{Target, TargetKind, require},
 };
 use forebay_proto::etcdserverpb::{
-    self as pb, auth_client::AuthClient, kv_client::KvClient, lease_client::LeaseClient, watch_client::WatchClient,
-    watch_request::RequestUnion,
+    self as pb, auth_client::AuthClient, kv_client::KvClient, lease_client::LeaseClient, response_op::Response,
+    watch_client::WatchClient, watch_request::RequestUnion,
 };
 use futures::{StreamExt as _, stream};
+use prost::Message as _;
 use tokio::{
     sync::{oneshot, watch},
     task::JoinSet,
     time::{Instant, sleep, timeout},
 };
-use tonic::{Code, Request, Status, Streaming, transport::Channel};
+use tonic::{Code, Request, Status, Streaming, client::Grpc, transport::Channel};
 
 use crate::{for_each_installed, harness::tests, settings::setting, within};
 
@@ -42,6 +44,7 @@ tests! {
     Light a_gateway_is_as_healthy_with_auth_as_without;
     Light json_errors_have_the_format_of_the_release_behind_the_gateway;
     Light keys_only_has_leases_if_the_release_behind_the_gateway_returns_them;
+    Light an_empty_range_end_reads_one_key_although_the_release_behind_the_gateway_reads_more;
     Light g7_a_lease_ends_with_the_client_that_kept_it_through_a_gateway;
     OwnCore g13_gateways_are_restarted_one_by_one_and_etcds_own_client_sees_no_call_fail;
     Light g14_a_cluster_of_both_kinds_is_mirrored_as_one;
@@ -410,6 +413,38 @@ async fn keys_only_has_leases_if_the_release_behind_the_gateway_returns_them() -
             Ok(())
         },
     )
+    .await
+}
+
+async fn an_empty_range_end_reads_one_key_although_the_release_behind_the_gateway_reads_more() -> anyhow::Result<()> {
+    /// A range from `a`, with a `range_end` of length 0. prost would leave that out.
+    const RANGE: &[u8] = b"\x0a\x01a\x12\x00";
+    let counts = async |url: String| {
+        let mut grpc = Grpc::new(Channel::from_shared(url)?.connect().await?);
+        let mut call = async |method: &str, message: Vec<u8>| {
+            grpc.ready().await?;
+            let path = format!("/etcdserverpb.KV/{method}").parse()?;
+            anyhow::Ok(grpc.unary(Request::new(message.into()), path, RawCodec).await?.into_inner())
+        };
+        let range = pb::RangeResponse::decode(call("Range", RANGE.to_vec()).await?)?;
+        let txn = pb::TxnResponse::decode(call("Txn", [b"\x12\x07\x0a\x05", RANGE].concat()).await?)?;
+        let Some(Response::ResponseRange(in_txn)) = &txn.responses[0].response else { bail!("{txn:?}") };
+        anyhow::Ok([range.count, in_txn.count])
+    };
+    for_each_installed([Release::V3_4, Release::V3_5].map(TargetKind::Etcd), async |kind| {
+        require(&[TargetKind::Server, kind])?;
+        let target = Target::start(kind, &[]).await?;
+        let mut kv = KvClient::new(session::connect(&target).await?);
+        for key in ["a", "b", "c"] {
+            kv.put(put(key, "")).await?;
+        }
+        assert_eq!(counts(target.url()).await?, [3, 3], "{kind} has the fault");
+        for flags in [&[][..], &["--mirror=off"]] {
+            let gateway = Gateway::start(&[target.url()], flags).await?;
+            assert_eq!(counts(format!("http://{}", gateway.client)).await?, [1, 1], "{kind} {flags:?}");
+        }
+        Ok(())
+    })
     .await
 }
 

@@ -7,7 +7,7 @@
 //!
 //! For some calls only:
 //!
-//! - `crash_guard` refuses requests that would crash an etcd member.
+//! - `request_guard` refuses requests that would crash an etcd member, and removes an `empty_range_end`.
 //! - `hedging` sends a slow read to a second member.
 //! - `removal` moves calls and the leadership away from a member before it is removed.
 //! - `direct_call` sends a call to one particular member.
@@ -15,12 +15,13 @@
 //! - `unread_responses` gives up responses that no client reads.
 
 mod balancer;
-mod crash_guard;
 pub(super) mod direct_call;
+mod empty_range_end;
 pub(super) mod exchange;
 pub(super) mod hedging;
 pub(super) mod receive_window;
 pub(super) mod removal;
+mod request_guard;
 mod request_head;
 pub(super) mod retry_budget;
 pub(super) mod unread_responses;
@@ -82,8 +83,8 @@ impl Pool {
     pub(super) async fn forward(&self, mut call: Box<Call>) -> Result<Box<Response>, CallFailure> {
         let pool = &*self.0;
         let method = call.method;
-        if crash_guard::may_crash_etcd(&call, pool.message_bytes_max) {
-            call = Box::pin(crash_guard::refuse_if_harmful(self, call)).await?;
+        if request_guard::may_be_harmful(&call, pool.message_bytes_max) {
+            call = Box::pin(request_guard::make_harmless(self, call)).await?;
         }
         if method.rpc == Rpc::MemberRemove {
             pool.prepare_removal(&call.message, &CallerIdentity::of(call.request.headers())).boxed().await;

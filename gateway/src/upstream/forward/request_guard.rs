@@ -1,4 +1,4 @@
-//! Refuses requests that make an etcd member panic.
+//! Refuses requests that make an etcd member panic, and rewrites those that it misreads.
 //!
 //! If a member of ours or a later etcd release refuses the request, the client gets that error. A single such request
 //! ends a member. Any client with the permission can send it, and any client at all while auth is disabled. If the
@@ -22,6 +22,7 @@ use http::Uri;
 use prost::Message as _;
 use tonic::Status;
 
+use super::empty_range_end;
 use crate::{
     protobuf::{FieldValue, fields, is_whole},
     request::{
@@ -39,20 +40,20 @@ const USER_ADD: &str = "/etcdserverpb.Auth/UserAdd";
 const TXN: &str = "/etcdserverpb.KV/Txn";
 const USER_LIST: &str = "/etcdserverpb.Auth/UserList";
 
-/// Returns whether [`refuse_if_harmful`] has to check a call. Nearly all calls are completely buffered and harmless, so
+/// Returns whether [`make_harmless`] has to check a call. Nearly all calls are completely buffered and harmless, so
 /// they need no further check.
-pub(super) fn may_crash_etcd(call: &Call, message_bytes_max: usize) -> bool {
+pub(super) fn may_be_harmful(call: &Call, message_bytes_max: usize) -> bool {
     let path = call.method.path;
-    let harmless =
-        || call.request.body().message(message_bytes_max).is_some_and(|message| check_message(path, message).is_ok());
-    matches!(path, ALARM | GRANT | RANGE | ROLE_ADD | TXN | USER_ADD) && !harmless()
+    let is_harmless = |message| matches!(check_message(path, message), Ok(None));
+    matches!(path, ALARM | GRANT | RANGE | ROLE_ADD | TXN | USER_ADD)
+        && !call.request.body().message(message_bytes_max).is_some_and(is_harmless)
 }
 
-/// Returns the call if it is harmless, and otherwise the error for the client.
-pub(super) async fn refuse_if_harmful(pool: &Pool, call: Box<Call>) -> Result<Box<Call>, CallFailure> {
+/// Returns the call in a harmless form, or else the error for the client.
+pub(super) async fn make_harmless(pool: &Pool, call: Box<Call>) -> Result<Box<Call>, CallFailure> {
     match check_call(call, pool.0.message_bytes_max).await? {
-        CrashCheck::Harmless(call) => Ok(call),
-        CrashCheck::Refused(permission_check, status) => {
+        GuardVerdict::Harmless(call) => Ok(call),
+        GuardVerdict::Refused(permission_check, status) => {
             let answered = response::unary(Box::pin(pool.forward(permission_check)).await?).await?;
             let status = answered.map_or_else(|trailers| response::status(&trailers), |_| status);
             Err(CallFailure::Refused(status))
@@ -61,8 +62,8 @@ pub(super) async fn refuse_if_harmful(pool: &Pool, call: Box<Call>) -> Result<Bo
 }
 
 /// Result of the check.
-enum CrashCheck {
-    /// The call goes on unchanged.
+enum GuardVerdict {
+    /// The call goes on.
     Harmless(Box<Call>),
     /// The call is refused. The contained call replaces it: it changes nothing, and only tests whether the caller has
     /// the permission. If it succeeds, the client gets this status; otherwise the client gets its error.
@@ -70,29 +71,40 @@ enum CrashCheck {
 }
 
 /// Reads and checks the request. A truncated, compressed or too long request goes on, because etcd refuses it.
-async fn check_call(mut call: Box<Call>, message_bytes_max: usize) -> Result<CrashCheck, CallFailure> {
+async fn check_call(mut call: Box<Call>, message_bytes_max: usize) -> Result<GuardVerdict, CallFailure> {
     let (mut head, body) = std::mem::take(&mut call.request).into_parts();
     let BufferedRequest { message, body } =
         buffered_request::read(body, message_bytes_max, false, |_| Ok::<_, CallFailure>(())).await?;
-    let verdict = message.map_or(Ok(()), |message| check_message(call.method.path, message));
+    let verdict = message.map_or(Ok(None), |message| check_message(call.method.path, message));
     match verdict {
         // etcd first checks whether the caller is root, as it does for a list of users.
         Err(status) if call.method.path == GRANT => {
             head.uri = Uri::from_static(USER_LIST);
             call.method = Method::find(USER_LIST);
             call.request = http::Request::from_parts(head, Body::full(grpc::framed(b"")));
-            Ok(CrashCheck::Refused(call, status))
+            Ok(GuardVerdict::Refused(call, status))
         }
         Err(status) => Err(status.into()),
-        Ok(()) => {
+        Ok(rewritten) => {
+            let body = rewritten.map_or(body, |message| Body::full(grpc::framed(&message)));
             call.request = http::Request::from_parts(head, body);
-            Ok(CrashCheck::Harmless(call))
+            Ok(GuardVerdict::Harmless(call))
         }
     }
 }
 
-fn check_message(path: &str, message: Bytes) -> Result<(), Status> {
-    let undecoded = |error: &dyn std::fmt::Display| match is_whole(&message) {
+/// Returns the message to send instead, if etcd would misread this one.
+fn check_message(path: &str, message: Bytes) -> Result<Option<Vec<u8>>, Status> {
+    check_for_crash(path, &message)?;
+    Ok(match path {
+        RANGE => empty_range_end::remove_from_range(message),
+        TXN => empty_range_end::remove_from_txn(message),
+        _ => None,
+    })
+}
+
+fn check_for_crash(path: &str, message: &Bytes) -> Result<(), Status> {
+    let undecoded = |error: &dyn std::fmt::Display| match is_whole(message) {
         // etcd might still read the message: it may have names that are not UTF-8, deeper nesting, or fields of another
         // type.
         true => Err(grpc::malformed(error)),
@@ -100,15 +112,15 @@ fn check_message(path: &str, message: Bytes) -> Result<(), Status> {
         false => Ok(()),
     };
     match path {
-        ALARM => AlarmRequest::decode(&*message).map_or_else(|error| undecoded(&error), |request| alarm(&request)),
-        GRANT => AuthRoleGrantPermissionRequest::decode(&*message)
+        ALARM => AlarmRequest::decode(&**message).map_or_else(|error| undecoded(&error), |request| alarm(&request)),
+        GRANT => AuthRoleGrantPermissionRequest::decode(&**message)
             .map_or_else(|error| undecoded(&error), |request| grant(&request)),
         RANGE => {
             RangeRequest::decode(message.clone()).map_or_else(|error| undecoded(&error), |request| range(&request))
         }
         TXN => decode_txn(message.clone()).map_or_else(|error| undecoded(&error), |request| txn(&request)),
-        ROLE_ADD => name("role", &message).unwrap_or_else(|| undecoded(&"invalid protobuf")),
-        USER_ADD => name("user", &message).unwrap_or_else(|| undecoded(&"invalid protobuf")),
+        ROLE_ADD => name("role", message).unwrap_or_else(|| undecoded(&"invalid protobuf")),
+        USER_ADD => name("user", message).unwrap_or_else(|| undecoded(&"invalid protobuf")),
         _ => Ok(()),
     }
 }
@@ -191,15 +203,15 @@ mod tests {
     async fn sent(path: &str, message: Vec<u8>) -> Result<Vec<u8>, String> {
         let request = http::Request::new(Body::full(grpc::framed(&message)));
         let call = Call::new(Method::find(path), None, None, request);
-        let may_crash_etcd = may_crash_etcd(&call, 1 << 20);
+        let may_be_harmful = may_be_harmful(&call, 1 << 20);
         let check_call = check_call(call, 1 << 20).await;
-        assert_eq!(may_crash_etcd, !matches!(check_call, Ok(CrashCheck::Harmless(_))), "{path}");
+        assert_eq!(may_be_harmful, !matches!(check_call, Ok(GuardVerdict::Harmless(_))), "{path}");
         match check_call {
-            Ok(CrashCheck::Refused(in_its_place, status)) => {
+            Ok(GuardVerdict::Refused(in_its_place, status)) => {
                 assert_eq!((in_its_place.method.path, in_its_place.request.uri().path()), (USER_LIST, USER_LIST));
                 Err(status.message().to_owned())
             }
-            Ok(CrashCheck::Harmless(call)) => {
+            Ok(GuardVerdict::Harmless(call)) => {
                 Ok(call.request.into_body().collect().await.expect("a whole body").to_bytes()[5..].to_vec())
             }
             Err(CallFailure::Refused(status)) => Err(status.message().to_owned()),
