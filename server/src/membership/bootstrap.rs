@@ -134,14 +134,29 @@ pub(crate) async fn plan(
 ) -> Result<BootstrapPlan, BootstrapError> {
     let listed = listed(config)?;
     let own = own(config, &listed)?.clone();
-    if !peer_urls::are_same(&own.peer_urls, &config.advertise_peer_urls).await {
-        let (listed, advertised) = (own.peer_urls.join(","), config.advertise_peer_urls.join(","));
-        return Err(BootstrapError::Advertised { name: own.name, listed, advertised });
-    }
+    check_advertised(config, &listed, &own).await?;
     match config.initial_state {
         InitialState::New => closing_connections(ports, found(config, client, listed, own)).await,
         InitialState::Existing => join(config, client, listed, own).await,
     }
+}
+
+/// Compares the advertised peer URLs with those that the list has for this member.
+///
+/// A member that joins has its URLs from `member add`, so etcd ignores the flag, and RKE2 leaves it out. But the URLs
+/// of another member show that the name is wrong, and this member would take the ID of a third.
+async fn check_advertised(config: &Config, listed: &[MemberRecord], own: &MemberRecord) -> Result<(), BootstrapError> {
+    let (advertised, is_joining) = (&config.advertise_peer_urls, config.initial_state == InitialState::Existing);
+    if is_joining && peer_urls::are_default(advertised) || peer_urls::are_same(&own.peer_urls, advertised).await {
+        return Ok(());
+    }
+    let (name, own_urls) = (own.name.clone(), own.peer_urls.join(","));
+    let mismatch = BootstrapError::Advertised { name, listed: own_urls, advertised: advertised.join(",") };
+    if !is_joining || find_by_urls(listed, advertised).await.is_some() {
+        return Err(mismatch);
+    }
+    tracing::warn!("{mismatch}");
+    Ok(())
 }
 
 /// Closes connections to the peer ports while this member asks the others.
@@ -377,6 +392,20 @@ mod tests {
             error.contains("m1=http://localhost:1 but --initial-advertise-peer-urls=http://127.0.0.1:2380"),
             "{error}"
         );
+    }
+
+    #[tokio::test]
+    async fn a_member_that_joins_may_advertise_any_urls_but_those_of_another_member() {
+        let members = [("m1", "http://127.0.0.1:1"), ("m2", "http://127.0.0.1:2"), ("m3", "http://localhost:2380")];
+        let is_accepted = async |initial_state, url: &str| {
+            let config = Config { initial_state, advertise_peer_urls: vec![url.into()], ..config(&members) };
+            let listed = listed(&config).unwrap();
+            check_advertised(&config, &listed, &listed[0]).await.is_ok()
+        };
+        for url in ["http://localhost:2380", "http://127.0.0.1:3"] {
+            assert!(is_accepted(InitialState::Existing, url).await && !is_accepted(InitialState::New, url).await);
+        }
+        assert!(!is_accepted(InitialState::Existing, "http://127.0.0.1:2").await);
     }
 
     #[tokio::test]
