@@ -1,4 +1,4 @@
-//! Faults of etcd releases that can give the members of a cluster different data, and the releases that fix them.
+//! Faults of etcd releases that can lose or expose data, or make members differ, and the releases that fix them.
 //!
 //! Where possible, our members avoid a fault, in [`crate::propose::release_differences`] and where they apply entries.
 //! The remaining faults occur when a client sends its request to an etcd member. So the operator must know of them.
@@ -25,14 +25,14 @@ impl KnownFault {
 const NEVER: u64 = u64::MAX;
 
 /// The newest patch release of each minor version that Forebay was tested with.
-const NEWEST: [Version; 4] = [release(4, 45), release(5, 33), release(6, 14), release(7, 1)];
+const NEWEST: [Version; 4] = [release(4, 45), release(5, 37), release(6, 18), release(7, 5)];
 
 const fn release(minor: u64, patch: u64) -> Version {
     Version { major: 3, minor, patch }
 }
 
-/// All known faults, the worst first.
-const FAULTS: [KnownFault; 17] = [
+/// All known faults, the worst first. Those of 3.7.1 and later are left out, because our members report that release.
+const FAULTS: [KnownFault; 19] = [
     KnownFault { what: "can diverge from the other members after a crash", fixed_in: &[(5, 3)] },
     KnownFault { what: "uses stale permissions after a snapshot from its leader", fixed_in: &[(4, 22), (5, 6)] },
     KnownFault { what: "can lose revisions if it crashes during a defragmentation", fixed_in: &[(5, 6)] },
@@ -43,6 +43,14 @@ const FAULTS: [KnownFault; 17] = [
     KnownFault {
         what: "can miss later writes if it restarts after a change of users or roles, before a key is written",
         fixed_in: &[(4, 9)],
+    },
+    KnownFault {
+        what: "lets a user who may read one key read all later keys",
+        fixed_in: &[(4, NEVER), (5, 37), (6, 18)],
+    },
+    KnownFault {
+        what: "can lose data if the power fails soon after a defragmentation",
+        fixed_in: &[(4, NEVER), (5, 37), (6, 18)],
     },
     KnownFault { what: "forgets leases with negative ids when it restarts", fixed_in: &[(4, 20), (5, 5)] },
     KnownFault {
@@ -68,7 +76,7 @@ const FAULTS: [KnownFault; 17] = [
         what: "accepts puts in nested transactions although there is no space",
         fixed_in: &[(4, NEVER), (5, 33), (6, 14), (7, 1)],
     },
-    KnownFault { what: "checks no permissions while an alarm is raised", fixed_in: &[(4, NEVER), (5, NEVER)] },
+    KnownFault { what: "checks no permissions while an alarm is raised", fixed_in: &[(4, NEVER), (5, 36)] },
     KnownFault {
         what: "forgets that an alarm is raised when another one is raised or cleared",
         fixed_in: &[(4, NEVER), (5, NEVER)],
@@ -93,9 +101,10 @@ pub fn urgent_fault(release: Version) -> Option<&'static KnownFault> {
 }
 
 /// The newest patch release to upgrade to, or that of the next minor version if this release is the newest.
+/// `None` for a release that may be one of our members.
 pub fn upgrade_of(release: Version) -> Option<Version> {
     let is_newer = |newest: &&Version| **newest > release && newest.minor <= release.minor + 1;
-    NEWEST.iter().find(is_newer).copied()
+    NEWEST.iter().find(is_newer).copied().filter(|_| release < Version::server())
 }
 
 #[cfg(test)]
@@ -108,7 +117,7 @@ mod tests {
 
     #[test]
     fn newer_patch_releases_have_fewer_faults() {
-        assert_eq!([count("3.7.1"), count("3.7.0"), count("3.6.14"), count("3.8.0"), count("4.0.0")], [0, 1, 1, 0, 0]);
+        assert_eq!([count("3.7.1"), count("3.7.0"), count("3.6.18"), count("3.8.0"), count("4.0.0")], [0, 1, 1, 0, 0]);
         assert!(count("3.5.1") > count("3.5.19") && count("3.5.19") > count("3.5.33"));
         let first = faults(Version::parse("3.5.2").unwrap()).next().unwrap();
         assert_eq!(first.what, "can diverge from the other members after a crash");
@@ -117,8 +126,8 @@ mod tests {
     #[test]
     fn an_upgrade_is_the_newest_patch_and_then_the_next_minor_version() {
         let upgrade = |text| upgrade_of(Version::parse(text).unwrap()).map(|release| release.to_string());
-        assert_eq!(upgrade("3.5.1").as_deref(), Some("3.5.33"));
-        assert_eq!(upgrade("3.5.33").as_deref(), Some("3.6.14"));
+        assert_eq!(upgrade("3.5.1").as_deref(), Some("3.5.37"));
+        assert_eq!(upgrade("3.5.37").as_deref(), Some("3.6.18"));
         assert_eq!(upgrade("3.7.1"), None);
     }
 }

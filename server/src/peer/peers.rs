@@ -91,7 +91,7 @@ impl Network {
                 remote_member_id = id_text(id),
                 remote_member_version = %release,
                 upgrade_to = upgrade_of(release).map(tracing::field::display),
-                "this peer's release has known faults, so members can diverge. It {}",
+                "this peer's release has known faults. It {}",
                 faults.join("; ")
             );
         }

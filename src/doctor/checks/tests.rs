@@ -590,13 +590,15 @@ fn old_and_mixed_versions_are_found() {
     assert_eq!(verdict("versions", version("3.4.23")), CheckStatus::Pass);
     assert_eq!(
         found("versions", version("3.5.9")).evidence,
-        "3.5.9; this release can corrupt its data if a snapshot arrives during a defragmentation, which 3.5.33 repairs"
+        "3.5.9; this release can corrupt its data if a snapshot arrives during a defragmentation, which 3.5.37 repairs"
     );
-    assert_eq!(found("versions", version("3.5.33")).evidence, "3.5.33");
+    let exposed = "3.6.14; this release lets a user who may read one key read all later keys, which 3.6.18 repairs";
+    assert_eq!(found("versions", version("3.6.14")).evidence, exposed);
+    assert_eq!(found("versions", version("3.5.37")).evidence, "3.5.37");
     let mixed = found("versions", |facts| status(facts).version = "3.6.11".to_owned());
-    let said = "members differ: 3.6.11, 3.7.1; a member of 3.6.11 lists a learner as a voter once its URLs are changed, accepts";
+    let said = "members differ: 3.6.11, 3.7.1; a member of 3.6.11 lets a user who may read one key read all later keys, can lose";
     assert!(mixed.verdict == CheckStatus::Warn && mixed.evidence.starts_with(said), "{}", mixed.evidence);
-    assert!(mixed.evidence.ends_with("; upgrade the oldest members to 3.6.14 first, one by one"), "{}", mixed.evidence);
+    assert!(mixed.evidence.ends_with("; upgrade the oldest members to 3.6.18 first, one by one"), "{}", mixed.evidence);
 }
 
 #[test]
