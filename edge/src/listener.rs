@@ -54,11 +54,20 @@ pub struct Port {
     pub listener: Listener,
     /// Accepts TLS connections. Without it, the port does not use TLS.
     pub tls: Option<Acceptor>,
+    /// True if a port with TLS also serves clients without it.
+    pub is_tls_optional: bool,
+}
+
+impl Port {
+    /// Creates a port whose clients must use TLS if there is an acceptor.
+    pub fn new(listener: impl Into<Listener>, tls: Option<Acceptor>) -> Port {
+        Port { listener: listener.into(), tls, is_tls_optional: false }
+    }
 }
 
 impl From<TcpListener> for Port {
     fn from(listener: TcpListener) -> Port {
-        Port { listener: listener.into(), tls: None }
+        Port::new(listener, None)
     }
 }
 
@@ -159,9 +168,15 @@ pub fn serve(
 }
 
 async fn accept_connections(port: Port, service: Api, limits: ListenerLimits, drain: Drain, grace: Duration) {
-    let Port { listener, tls } = port;
-    let server =
-        ListenerContext { service, http2: http2_settings(&limits), header_timeout: limits.header_timeout, tls, drain };
+    let Port { listener, tls, is_tls_optional } = port;
+    let server = ListenerContext {
+        service,
+        http2: http2_settings(&limits),
+        header_timeout: limits.header_timeout,
+        tls,
+        is_tls_optional,
+        drain,
+    };
     let server = Arc::new(server);
     let limiter = ConnectionLimiter::new(limits);
     let ping_batcher = PingBatcher::new();

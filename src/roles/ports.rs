@@ -1,7 +1,7 @@
 //! The ports of a role. They are bound before any file is opened, so that a port in use is reported first. All of them
 //! are closed together.
 
-use std::{collections::HashSet, net::SocketAddr, time::Duration};
+use std::{collections::HashSet, time::Duration};
 
 use axum::{Router, middleware::from_fn_with_state, routing::any_service};
 use forebay_edge::{
@@ -42,8 +42,9 @@ pub(super) struct BoundPorts(Vec<BoundPort>);
 struct BoundPort {
     listener: Listener,
     serves: PortProtocols,
-    /// The URL with the address that was bound. For port 0, the system has chosen a port.
-    url: Url,
+    /// The URL with the address that was bound. For port 0, the system has chosen a port. A port that serves clients
+    /// with and without TLS has two.
+    urls: Vec<Url>,
 }
 
 impl BoundPorts {
@@ -62,11 +63,14 @@ impl BoundPorts {
             .chain(metrics.iter().map(|url| (url, PortProtocols::Metrics)));
         raise_open_files();
         let mut bound = Vec::new();
-        for (url, serves) in in_binding_order(all) {
-            let listener = bind(url, shares_ports).await?;
-            let with_address = |address: SocketAddr| url.with_address(&address.ip().to_string(), address.port());
-            let url = listener.tcp_address().map_or_else(|| url.clone(), with_address);
-            bound.push(BoundPort { listener, serves, url });
+        for (urls, serves) in by_address(in_binding_order(all)) {
+            let listener = bind(urls[0], shares_ports).await?;
+            let as_bound = |url: &Url| match listener.tcp_address() {
+                Some(address) => url.with_address(&address.ip().to_string(), address.port()),
+                None => url.clone(),
+            };
+            let urls = urls.into_iter().map(as_bound).collect();
+            bound.push(BoundPort { listener, serves, urls });
         }
         Ok(BoundPorts(bound))
     }
@@ -80,12 +84,26 @@ fn in_binding_order<'u, T>(urls: impl Iterator<Item = (&'u Url, T)>) -> Vec<(&'u
     urls
 }
 
+/// Groups URLs that differ only in their scheme. As in etcd, they share a port, so that clients can move to TLS one by
+/// one.
+fn by_address(urls: Vec<(&Url, PortProtocols)>) -> Vec<(Vec<&Url>, PortProtocols)> {
+    let mut ports: Vec<(Vec<&Url>, PortProtocols)> = Vec::new();
+    for (url, serves) in urls {
+        let shares = |other: &Url| other.address() == url.address() && url.port() != Some(0);
+        match ports.iter_mut().find(|(others, protocols)| *protocols == serves && shares(others[0])) {
+            Some((others, _)) => others.push(url),
+            None => ports.push((vec![url], serves)),
+        }
+    }
+    ports
+}
+
 /// Binds the ports for other members. `shares_ports` is as for [`BoundPorts::new`].
 pub(super) async fn peers(urls: &[Url], tls: PeerTls, shares_ports: bool) -> anyhow::Result<PeerPorts> {
     let mut ports = Vec::new();
     for (url, ()) in in_binding_order(urls.iter().map(|url| (url, ()))) {
         let tls = tls.acceptor.clone().filter(|_| url.is_tls());
-        ports.push(Port { listener: bind(url, shares_ports).await?, tls });
+        ports.push(Port::new(bind(url, shares_ports).await?, tls));
     }
     Ok(PeerPorts { ports, connector: tls.connector, ..PeerPorts::default() })
 }
@@ -126,17 +144,19 @@ impl Ports {
     ) -> Ports {
         let drain = Drain::default();
         let (mut serving, mut waiting, mut client_urls) = (JoinSet::new(), Vec::new(), Vec::new());
-        for BoundPort { listener, serves, url } in bound.0 {
-            let tls =
-                url.is_tls().then(|| tls.cloned().expect("invariant: a certificate was asked for every https URL"));
-            let port = Port { listener, tls };
+        for BoundPort { listener, serves, urls } in bound.0 {
+            let has_tls = urls.iter().any(Url::is_tls);
+            let tls = has_tls.then(|| tls.cloned().expect("invariant: a certificate was asked for every https URL"));
+            let port = Port { listener, tls, is_tls_optional: has_tls && !urls.iter().all(Url::is_tls) };
             let service = PortService { handlers: handlers.clone(), router: handlers.router(serves), serves };
             let task = listener::serve(port, service, limits.clone(), drain.clone(), grace).boxed();
             match serves {
                 PortProtocols::Metrics => drop(serving.spawn(task)),
                 _ => waiting.push(task),
             }
-            client_urls.extend(matches!(serves, PortProtocols::Both | PortProtocols::Grpc).then_some(url));
+            if matches!(serves, PortProtocols::Both | PortProtocols::Grpc) {
+                client_urls.extend(urls);
+            }
         }
         Ports { drain, serving, waiting, client_urls }
     }

@@ -63,6 +63,31 @@ async fn a_server_serves_clients_on_unix_sockets() {
     assert!(!socket("clear").exists() && !socket("tls").exists(), "a socket's file remains");
 }
 
+#[test]
+fn one_port_serves_clients_with_and_without_tls_only_if_both_urls_are_listed() {
+    let scratch = tempfile::tempdir().unwrap();
+    let dir = scratch.path();
+    let authority = Authority::new_in(dir, "ca");
+    let KeyPair { certificate, key } = authority.sign("member", &CertificateSpec::good("member"));
+    let [both, only_tls] = [free_port(), free_port()].map(|port| format!("127.0.0.1:{port}"));
+    let flags = [
+        format!("--listen-client-urls=http://{both},https://{only_tls},https://{both}"),
+        format!("--cert-file={}", certificate.display()),
+        format!("--key-file={}", key.display()),
+        format!("--trusted-ca-file={}", authority.ca().display()),
+    ];
+    let _member = Role::member(dir, &dir.join("data"), "http", &flags.each_ref().map(String::as_str));
+    let put = |target: &str| forebay(dir, &format!("ctl put k v --command-timeout=3s --endpoints={target}"));
+    let trust = format!("--cacert={}", authority.ca().display());
+    let identity = format!("{trust} --cert={} --key={}", certificate.display(), key.display());
+    for target in [format!("http://{both}"), format!("https://{both} {identity}")] {
+        assert_eq!(put(&target), Ok("OK\n".into()), "{target}");
+    }
+    for target in [format!("http://{only_tls}"), format!("https://{both} {trust}")] {
+        assert!(put(&target).is_err(), "{target}");
+    }
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn the_log_names_the_port_that_the_system_chose() {
     let dir = tempfile::tempdir().unwrap();

@@ -10,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use bytes::Bytes;
+use bytes::BytesMut;
 use forebay_http2::{
     ClientFault,
     server::{Connection, ServerSettings},
@@ -41,6 +41,8 @@ use crate::{
 
 pub(super) type Stream = tokio_util::either::Either<BatchedSocket, UnixStream>;
 
+/// The first byte that a client with TLS sends.
+const TLS_HANDSHAKE: u8 = 0x16;
 /// Bytes that are read from a client that does not use TLS on a TLS port.
 const PLAIN_READ: u64 = 64 << 10;
 /// How long a connection may take to close after it was asked to.
@@ -54,27 +56,39 @@ pub(super) struct ListenerContext {
     /// request.
     pub(super) header_timeout: Duration,
     pub(super) tls: Option<Acceptor>,
+    pub(super) is_tls_optional: bool,
     pub(super) drain: Drain,
 }
 
 impl ListenerContext {
     pub(super) async fn serve_connection(
         self: Arc<Self>,
-        stream: Stream,
+        mut stream: Stream,
         address: SocketAddr,
         permit: ConnectionPermit,
     ) {
+        let mut ahead = BytesMut::new();
+        if self.is_tls_optional {
+            tokio::select! {
+                _ = stream.read_buf(&mut ahead) => {}
+                _ = permit.close_requested() => return,
+                _ = self.drain.started() => return,
+            }
+        }
+        let tls = self.tls.as_ref().filter(|_| !self.is_tls_optional || ahead.first() == Some(&TLS_HANDSHAKE));
         // Without TLS, a client that sends nothing is idle and has no deadline. A TLS handshake has one, because it
         // costs work.
-        let Some(tls) = &self.tls else { return self.serve_http(stream, None, address, None, permit).await };
+        let Some(tls) = tls else { return self.serve_http(stream, ahead, None, address, None, permit).await };
         let deadline = Instant::now() + self.header_timeout;
         let handshake = tokio::select! {
-            handshake = tokio::time::timeout_at(deadline, accept_tls(tls, stream, address)) => handshake,
+            handshake = tokio::time::timeout_at(deadline, accept_tls(tls, stream, ahead, address)) => handshake,
             _ = permit.close_requested() => return,
             _ = self.drain.started() => return,
         };
         match handshake {
-            Ok(Ok((stream, tls))) => self.serve_http(stream, Some(deadline), address, Some(tls), permit).await,
+            Ok(Ok((stream, tls))) => {
+                self.serve_http(stream, BytesMut::new(), Some(deadline), address, Some(tls), permit).await;
+            }
             // Health checks of load balancers connect and close without a byte.
             Ok(Err(error)) if error.kind() != io::ErrorKind::UnexpectedEof => log_rejection(&error, address),
             Ok(Err(error)) => tracing::debug!(%error, peer = %address, "rejected connection"),
@@ -85,6 +99,7 @@ impl ListenerContext {
     async fn serve_http<T>(
         &self,
         stream: T,
+        ahead: BytesMut,
         deadline: Option<Instant>,
         address: SocketAddr,
         tls: Option<TlsPeer>,
@@ -93,7 +108,7 @@ impl ListenerContext {
         T: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
         let detected = tokio::select! {
-            detected = detect_protocol(stream, deadline, self.header_timeout) => detected,
+            detected = detect_protocol(stream, ahead, deadline, self.header_timeout) => detected,
             _ = permit.close_requested() => return,
             _ = self.drain.started() => return,
         };
@@ -129,18 +144,20 @@ fn log_rejection(error: &dyn Display, peer: SocketAddr) {
     tracing::warn!(%error, %peer, "rejected connection");
 }
 
-/// Performs the TLS handshake. A client that does not use TLS gets a response that says what to do.
+/// Performs the TLS handshake, of which `ahead` was already read. A client that does not use TLS gets a response that
+/// says what to do.
 async fn accept_tls(
     tls: &Acceptor,
     mut stream: Stream,
+    mut ahead: BytesMut,
     address: SocketAddr,
 ) -> io::Result<(TlsStream<Rewind<Stream>>, TlsPeer)> {
     const PLAIN: &[u8] = b"HTTP/1.0 400 Bad Request\r\nContent-Type: text/plain\r\nConnection: close\r\n\r\n\
         Client sent an HTTP request to an HTTPS server. Use https://.\n";
-    let mut buffer = [0; 16];
-    let len = stream.read(&mut buffer).await?;
-    let ahead = &buffer[..len];
-    if is_proxy_protocol(ahead) {
+    if ahead.is_empty() {
+        stream.read_buf(&mut ahead).await?;
+    }
+    if is_proxy_protocol(&ahead) {
         return Err(io::Error::new(io::ErrorKind::InvalidData, PROXY_PROTOCOL));
     }
     if ahead.first().ok_or(io::ErrorKind::UnexpectedEof)?.is_ascii_alphabetic() {
@@ -153,7 +170,7 @@ async fn accept_tls(
             "plain HTTP request on a TLS port; its client should use https://",
         ));
     }
-    tls.accept(Rewind { ahead: Bytes::copy_from_slice(ahead), stream }, address).await
+    tls.accept(Rewind { ahead: ahead.freeze(), stream }, address).await
 }
 
 /// Serves a connection until it ends or must be closed.

@@ -34,15 +34,16 @@ pub(super) fn is_proxy_protocol(first: &[u8]) -> bool {
     first.starts_with(b"PROXY ") || first.starts_with(b"\r\n\r\n\0\r\nQUIT\n")
 }
 
-/// Reads until the client has shown its protocol. The client has until `deadline`. Without a deadline, it has
-/// `timeout` from its first byte on.
+/// Reads until the client has shown its protocol. `read` has the bytes that were read before. The client has until
+/// `deadline`. Without a deadline, it has `timeout` from its first byte on.
 pub(super) async fn detect_protocol<S: AsyncRead + Unpin>(
     mut stream: S,
+    mut read: BytesMut,
     deadline: Option<Instant>,
     timeout: Duration,
 ) -> io::Result<DetectedProtocol<S>> {
-    let mut read = BytesMut::with_capacity(READ);
-    if deadline.is_none() && stream.read_buf(&mut read).await? == 0 {
+    read.reserve(READ);
+    if deadline.is_none() && read.is_empty() && stream.read_buf(&mut read).await? == 0 {
         return Err(io::ErrorKind::UnexpectedEof.into());
     }
     let deadline = deadline.unwrap_or_else(|| Instant::now() + timeout);
@@ -79,8 +80,9 @@ mod tests {
 
     #[tokio::test]
     async fn both_versions_of_the_proxy_protocol_are_told_from_http() {
-        let is_proxy =
-            async |sent: &[u8]| matches!(detect_protocol(sent, None, TIMEOUT).await.unwrap(), DetectedProtocol::Proxy);
+        let is_proxy = async |sent: &[u8]| {
+            matches!(detect_protocol(sent, BytesMut::new(), None, TIMEOUT).await.unwrap(), DetectedProtocol::Proxy)
+        };
         assert!(is_proxy(b"PROXY UNKNOWN\r\n").await && is_proxy(b"\r\n\r\n\0\r\nQUIT\n\x20\0\0\0").await);
         assert!(!is_proxy(b"PROPFIND / HTTP/1.1\r\n").await && !is_proxy(b"\r\nGET / HTTP/1.1\r\n").await);
     }
@@ -90,7 +92,8 @@ mod tests {
         for sent in [0, 1, PREFACE.len() - 1] {
             let (mut client, server) = duplex(1024);
             client.write_all(&PREFACE[..sent]).await.unwrap();
-            let error = detect_protocol(server, Some(Instant::now() + TIMEOUT), TIMEOUT).await.unwrap_err();
+            let error =
+                detect_protocol(server, BytesMut::new(), Some(Instant::now() + TIMEOUT), TIMEOUT).await.unwrap_err();
             assert_eq!(error.kind(), io::ErrorKind::TimedOut, "after {sent} bytes");
         }
     }
@@ -98,7 +101,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn without_a_deadline_the_timeout_starts_at_the_first_byte() {
         let (mut client, server) = duplex(1024);
-        let detected = tokio::spawn(detect_protocol(server, None, TIMEOUT));
+        let detected = tokio::spawn(detect_protocol(server, BytesMut::new(), None, TIMEOUT));
         tokio::time::sleep(100 * TIMEOUT).await;
         assert!(!detected.is_finished());
         client.write_all(&PREFACE[..3]).await.unwrap();
@@ -110,7 +113,8 @@ mod tests {
         for begins in [b"PUT / HTTP/1.1\r\n".as_slice(), b"G", b"PRI * HTTP/1.1\r\n\r\n"] {
             let (mut client, server) = duplex(1024);
             client.write_all(begins).await.unwrap();
-            let detected = detect_protocol(server, Some(Instant::now() + TIMEOUT), TIMEOUT).await.unwrap();
+            let detected =
+                detect_protocol(server, BytesMut::new(), Some(Instant::now() + TIMEOUT), TIMEOUT).await.unwrap();
             let DetectedProtocol::Http1(_, ahead) = detected else { panic!("{} is HTTP/1", begins.escape_ascii()) };
             assert_eq!(ahead, begins);
         }
@@ -123,7 +127,7 @@ mod tests {
             client.write_all(b"after").await.unwrap();
             client
         });
-        let detected = detect_protocol(server, Some(Instant::now() + TIMEOUT), TIMEOUT).await.unwrap();
+        let detected = detect_protocol(server, BytesMut::new(), Some(Instant::now() + TIMEOUT), TIMEOUT).await.unwrap();
         let DetectedProtocol::Http2(mut stream, read) = detected else { panic!("it is HTTP/2") };
         let _client = slowly.await.unwrap();
         let mut got = read.to_vec();

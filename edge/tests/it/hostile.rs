@@ -53,7 +53,7 @@ async fn answer(request: Request) -> Response {
 async fn listen(limits: ListenerLimits, tls: Option<Acceptor>) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
-    let port = Port { listener: listener.into(), tls };
+    let port = Port::new(listener, tls);
     tokio::spawn(serve(port, answer, limits, Drain::default(), Duration::from_secs(1)));
     address
 }

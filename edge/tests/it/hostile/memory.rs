@@ -153,7 +153,7 @@ async fn requests_as_json_that_never_end_take_no_more_than_their_budget() {
         let front = front.clone();
         async move { front.client(request).await }
     };
-    let port = Port { listener: listener.into(), tls: None };
+    let port = Port::new(listener, None);
     tokio::spawn(serve(port, serving, limits, Drain::default(), Duration::from_secs(1)));
     let mut slow = put_a_part(address, 700 << 10).await;
     assert_eq!(answer_within(Duration::from_millis(300), &mut slow).await, None, "it is waited for");
