@@ -79,9 +79,9 @@ for program in "${programs[@]}"; do
   ln -s "forebay-${program#*:}.1.gz" "$share/man/man1/${program%:*}.1.gz"
 done
 find "$share/man" -type f -exec gzip -9n {} +
-for name in forebay etcdctl; do
+for name in forebay etcdctl etcdutl; do
   complete=(completion)
-  [ "$name" = forebay ] || complete=(ctl completion)
+  [ "$name" = forebay ] || complete=("${name#etcd}" completion)
   forebay "${complete[@]}" bash >"$share/bash-completion/completions/$name"
   forebay "${complete[@]}" zsh >"$share/zsh/vendor-completions/_$name"
   forebay "${complete[@]}" fish >"$share/fish/vendor_completions.d/$name.fish"

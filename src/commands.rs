@@ -121,7 +121,7 @@ fn write_out() -> FlagDescription {
     plain("write-out", &["simple", "table", "json", "fields"])
 }
 
-fn utl_commands() -> [Command; 9] {
+fn utl_commands() -> [Command; 10] {
     let command = |name, flags| Command::new(name, "", flags);
     let printing = |name, flags: Vec<_>| command(name, flags.into_iter().chain([write_out()]).collect());
     let offline = |names| describe_only(&offline::flags(), names);
@@ -140,6 +140,7 @@ fn utl_commands() -> [Command; 9] {
         command("dump-db", describe(&dump_db::flags())).with_words(&dump_db::VERBS),
         command("defrag", offline(&["data-dir", "wal-dir", "timeout"])),
         command("migrate", offline(&["data-dir", "target-version", "force", "wal-dir", "timeout"])),
+        command("completion", Vec::new()).with_words(&SHELLS),
     ]
 }
 

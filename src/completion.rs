@@ -31,6 +31,11 @@ pub fn complete(words: &[String]) -> String {
     })
 }
 
+/// Returns the words that etcdutl accepts at the cursor.
+pub fn utl_candidates(typed: &TypedWords<'_>) -> Vec<Candidate> {
+    candidates(&TypedWords { before: &[&["utl".to_owned()], typed.before].concat(), last: typed.last })
+}
+
 fn candidates(typed: &TypedWords<'_>) -> Vec<Candidate> {
     let all = commands::all();
     let (mut flags, mut next) = (None, &all[..]);

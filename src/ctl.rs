@@ -2,7 +2,11 @@
 
 use std::{env, ffi::OsString, io, process::ExitCode, sync::Arc};
 
-use forebay_ctl::{Connection, Dial, DiscoveryFuture, HostFunctions, RunUtl, TlsFiles, go};
+use forebay_ctl::{
+    DiscoveryFuture, HostFunctions, RunUtl, TlsFiles,
+    client::{Connection, Dial},
+    go,
+};
 use forebay_edge::{
     dns::Resolver,
     tls::{Connector, KeyPair},
@@ -50,7 +54,7 @@ fn discover(domain: String, service_name: String) -> DiscoveryFuture {
 }
 
 /// Connects to endpoints as a gateway does.
-fn dial(files: &TlsFiles, is_tls: bool, protocol: &'static str) -> Result<Dial, String> {
+pub(crate) fn dial(files: &TlsFiles, is_tls: bool, protocol: &'static str) -> Result<Dial, String> {
     let connector: Arc<dyn upstream::Connector> =
         if is_tls { Arc::new(TlsConnector(connector(files, protocol)?)) } else { Arc::new(PlainConnector) };
     Ok(Arc::new(move |endpoint| {

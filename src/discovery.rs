@@ -1,5 +1,7 @@
 //! Finds a cluster by DNS. SRV records of etcd's service names contain the members' hosts and ports.
 
+pub mod service;
+
 use std::net::{IpAddr, SocketAddr};
 
 use anyhow::bail;

@@ -186,6 +186,7 @@ pub fn utl() -> String {
        forebay utl dump-db list-bucket|iterate-bucket|scan-keys|hash PATH ...
        forebay utl defrag --data-dir DIR
        forebay utl migrate --data-dir DIR --target-version X.Y
+       etcdutl completion bash|zsh|fish|powershell
 
 Works on the files of a stopped member; etcd and Forebay use the same formats. PATH is a data directory or
 a db file. FILE can also be a saved snapshot. Only save, restore, heal, defrag and migrate write anything.

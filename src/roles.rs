@@ -37,11 +37,7 @@ use self::{
 };
 use crate::{
     doctor::{certificate_files::CertificateFiles, file_metrics, identify, live::LiveDoctor},
-    flags::{
-        gateway::GatewayConfig,
-        server_config::{self, ServerConfig},
-        url::Url,
-    },
+    flags::{gateway::GatewayConfig, server_config::ServerConfig, url::Url},
     notify, restart,
     signals::{self, ProcessKind, StopSignal},
     traces::Traces,
@@ -277,15 +273,12 @@ struct StartedMember {
     limits: ListenerLimits,
 }
 
-/// Binds the ports before it starts the member, so that a port in use is reported before the member writes its files.
+/// Binds the ports before it starts the member, so that a port in use is reported before the member writes its files
+/// or registers at a discovery service.
 async fn start_member(config: &ServerConfig) -> anyhow::Result<StartedMember> {
     let mut member_config = config.member.clone();
     // The flag was meant for the first start. Now it would split the cluster.
     member_config.force_new_cluster &= !restart::has_happened();
-    if let Some(members) = discover::cluster(config).await? {
-        member_config.initial_cluster = server_config::initial_cluster(members);
-        member_config.is_listed_by_dns = true;
-    }
     if config.memory_mlock {
         lock_memory()?;
     }
@@ -293,6 +286,7 @@ async fn start_member(config: &ServerConfig) -> anyhow::Result<StartedMember> {
     let bound = BoundPorts::new(clients, http, &config.listen_metrics_urls, config.socket_reuse_port).await?;
     let (tls, peer_tls) = tls::member(config)?;
     let peer_ports = ports::peers(&config.listen_peer_urls, peer_tls, config.socket_reuse_port).await?;
+    discover::cluster(config, &mut member_config).await?;
     let limits = ListenerLimits { full_ports: peer_ports.full_ports.clone(), ..settings::member_limits(config) };
     let registry = registry(config.backups.as_deref())?;
     let member = forebay_server::start(member_config, peer_ports, &registry).await?;

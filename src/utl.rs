@@ -16,13 +16,27 @@ mod v2_store;
 
 use std::io::{self, BufWriter, Write as _};
 
-use forebay_ctl::UtlFailure;
+use forebay_ctl::{
+    UtlFailure,
+    completion::{SHELLS, respond, script},
+};
 
 use self::outcome::{CommandResult, Failure, Out, unknown};
-use crate::{flags::Problem, help, version};
+use crate::{completion::utl_candidates, flags::Problem, help, version};
 
-const COMMANDS: [&str; 10] =
-    ["snapshot", "hashkv", "check", "heal", "space", "dump-logs", "dump-db", "defrag", "migrate", "version"];
+const COMMANDS: [&str; 11] = [
+    "snapshot",
+    "hashkv",
+    "check",
+    "heal",
+    "space",
+    "dump-logs",
+    "dump-db",
+    "defrag",
+    "migrate",
+    "completion",
+    "version",
+];
 
 /// Runs `forebay utl` with its arguments. Errors are written only by `complain`.
 pub fn run(args: &[String], complain: impl Fn(&[Problem])) -> Result<(), UtlFailure> {
@@ -40,6 +54,9 @@ pub fn run(args: &[String], complain: impl Fn(&[Problem])) -> Result<(), UtlFail
 }
 
 fn dispatch(args: &[String], out: Out<'_>) -> CommandResult {
+    if let Some(page) = respond(args, utl_candidates) {
+        return Ok(out.write_all(page.as_bytes())?);
+    }
     let (shape, args) = arguments::take_output_format(args)?;
     let (command, rest) = match args.iter().any(|arg| ["-h", "--help", "-help"].contains(&arg.as_str())) {
         true => ("help", Vec::new()),
@@ -57,6 +74,11 @@ fn dispatch(args: &[String], out: Out<'_>) -> CommandResult {
         "migrate" => offline::migrate(rest, out),
         "dump-logs" => dump_logs::run(rest, shape, out),
         "dump-db" => dump_db::run(rest, out),
+        "completion" => {
+            let shell = rest.join(" ");
+            let script = script(&shell, "etcdutl").ok_or_else(|| unknown("shell", &shell, &SHELLS))?;
+            Ok(out.write_all(script.as_bytes())?)
+        }
         "version" => {
             let [etcd, api] = [version::ETCD_VERSION, version::API_VERSION];
             Ok(write!(out, "etcdutl version: {etcd}\nAPI version: {api}\n")?)

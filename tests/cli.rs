@@ -199,7 +199,7 @@ fn command_lines() -> Vec<Vec<&'static str>> {
 #[test]
 fn bash_completes_commands_flags_and_choices() {
     let dir = tempfile::tempdir().unwrap();
-    for name in ["forebay", "etcdctl"] {
+    for name in ["forebay", "etcdctl", "etcdutl"] {
         std::os::unix::fs::symlink(env!("CARGO_BIN_EXE_forebay"), dir.path().join(name)).unwrap();
     }
     let script = r#"PATH=$0:$PATH COMP_LINE=$1 COMP_POINT=${#1} program=${1%% *}
@@ -218,6 +218,8 @@ fn bash_completes_commands_flags_and_choices() {
         ("forebay ctl --endpoints=a:2379 snapshot sa", "save"),
         ("etcdctl --endpoints 127.0.0.1:2379 member l", "list"),
         ("etcdctl --cacert=ca.pem auth ", "enable disable status"),
+        ("etcdutl snapshot restore --bump", "--bump-revision"),
+        ("etcdutl snap", "snapshot"),
         // File names are left to readline.
         ("forebay doctor --data-dir /t", ""),
     ] {

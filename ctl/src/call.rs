@@ -14,8 +14,7 @@ use futures::future::LocalBoxFuture;
 
 use crate::{
     arguments::ParsedArguments,
-    client::{Client, ClientSettings, Error, Login},
-    go,
+    client::{Client, ClientSettings, Error, Login, RECEIVE_MAX, SEND_MAX},
     host::{HostFunctions, TlsFiles, UtlFailure},
     outcome::{CommandResult, Failure, status},
     output_thread, password,
@@ -35,10 +34,6 @@ pub struct Call {
     /// Kept for commands that connect to one endpoint after another, so that they ask for the password only once.
     login: OnceCell<Login>,
 }
-
-/// Default size limits for requests and responses, in bytes.
-const SEND_MAX: usize = 2 << 20;
-const RECEIVE_MAX: usize = i32::MAX as usize;
 
 impl Call {
     pub fn new(given: ParsedArguments, host: HostFunctions, environment: Vec<(String, String)>) -> Call {
@@ -142,9 +137,6 @@ impl Call {
         login: Login,
         protocol: &'static str,
     ) -> Result<ClientSettings, Failure> {
-        let endpoints: Vec<String> = endpoints.iter().map(|endpoint| go::endpoint(endpoint)).collect();
-        let endpoints = go::with_first_scheme(&endpoints, !is_plain || *files != TlsFiles::default());
-        let is_tls = endpoints.first().is_some_and(|first| go::uses_tls(first));
         let limit = |name: &str, default: usize| match usize::try_from(self.given.int(name)) {
             Ok(0) | Err(_) => default,
             Ok(limit) => limit,
@@ -161,8 +153,6 @@ impl Call {
             ));
         }
         Ok(ClientSettings {
-            endpoints,
-            dial: (self.host.dial)(files, is_tls, protocol).map_err(Failure::arguments)?,
             login,
             dial_timeout: Some(self.given.duration("dial-timeout")).filter(|limit| !limit.is_zero()),
             keepalive_time: self.given.duration("keepalive-time"),
@@ -170,6 +160,7 @@ impl Call {
             send_max,
             receive_max,
             is_verbose: self.given.is("debug"),
+            ..ClientSettings::new(&endpoints, files, is_plain, protocol, self.host.dial).map_err(Failure::arguments)?
         })
     }
 }

@@ -15,6 +15,7 @@ mod watch;
 
 use std::{
     cell::{Cell, RefCell},
+    fmt,
     future::Future,
     rc::Rc,
     time::{Duration, Instant},
@@ -34,6 +35,10 @@ pub use self::{
     watch::{WatchEvents, WatchMessage, WithoutLeader},
 };
 use self::{error::LostRequest, links::Links, stubs::LimitedChannel};
+use crate::{
+    go,
+    host::{DialWith, TlsFiles},
+};
 
 /// Maximum number of attempts for a request.
 const ATTEMPTS: usize = 100;
@@ -43,6 +48,10 @@ const PAUSE: Duration = Duration::from_millis(25);
 const TOKEN_AGE_MAX: Duration = Duration::from_millis(500);
 /// The API version that the client reports to servers.
 const API_VERSION: &str = "3.7";
+
+/// Default size limits for requests and responses, in bytes.
+pub(crate) const SEND_MAX: usize = 2 << 20;
+pub(crate) const RECEIVE_MAX: usize = i32::MAX as usize;
 
 /// The settings of a client.
 #[derive(Clone)]
@@ -64,12 +73,50 @@ pub struct ClientSettings {
     pub is_verbose: bool,
 }
 
+impl ClientSettings {
+    /// Returns settings without a login, a dial timeout and pings. `is_plain` is etcdctl's `--insecure-transport`, and
+    /// `protocol` the name for ALPN.
+    pub fn new(
+        endpoints: &[String],
+        files: &TlsFiles,
+        is_plain: bool,
+        protocol: &'static str,
+        dial_with: DialWith,
+    ) -> Result<ClientSettings, String> {
+        let endpoints: Vec<String> = endpoints.iter().map(|endpoint| go::endpoint(endpoint)).collect();
+        let endpoints = go::with_first_scheme(&endpoints, !is_plain || *files != TlsFiles::default());
+        let is_tls = endpoints.first().is_some_and(|first| go::uses_tls(first));
+        Ok(ClientSettings {
+            endpoints,
+            dial: dial_with(files, is_tls, protocol)?,
+            login: Login::Anonymous,
+            dial_timeout: None,
+            keepalive_time: Duration::ZERO,
+            keepalive_timeout: Duration::ZERO,
+            send_max: SEND_MAX,
+            receive_max: RECEIVE_MAX,
+            is_verbose: false,
+        })
+    }
+}
+
 /// The identity of the client.
 #[derive(Clone, PartialEq, Eq)]
 pub enum Login {
     Anonymous,
     User { name: String, password: String },
     Token(String),
+}
+
+/// Shows no password or token.
+impl fmt::Debug for Login {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Login::Anonymous => "anonymous",
+            Login::User { name, .. } => name,
+            Login::Token(_) => "token",
+        })
+    }
 }
 
 /// Says if a request may be sent again when its result is unknown.
@@ -203,11 +250,11 @@ impl Client {
         Q: Message + Clone,
         S: AsyncFn(LimitedChannel, Request<Q>) -> Result<Response<A>, Status>,
     {
-        let mut has_logged_in = false;
+        let mut logins = 0;
         loop {
             match self.attempts(repeat, until, ask.clone(), &send).await {
-                Err(error) if !has_logged_in && self.needs_login(&error) => {
-                    has_logged_in = true;
+                Err(error) if logins < self.logins_allowed_after(&error) => {
+                    logins += 1;
                     self.log_in(until, false).await?;
                 }
                 answered => return answered,
@@ -215,10 +262,14 @@ impl Client {
         }
     }
 
-    /// Returns true if the token is no longer valid, and the client can log in again.
-    fn needs_login(&self, error: &Error) -> bool {
-        let is_user = matches!(self.settings.login, Login::User { .. });
-        is_user && [Known::UserEmpty, Known::InvalidAuthToken, Known::AuthOldRevision].iter().any(|old| error.is(*old))
+    /// Returns how often a request that got this error may be sent again with a new login.
+    fn logins_allowed_after(&self, error: &Error) -> usize {
+        match self.settings.login {
+            // Users or roles have changed meanwhile, and may do so again. This also happens to a certificate's user.
+            Login::Anonymous | Login::User { .. } if error.is(Known::AuthOldRevision) => ATTEMPTS,
+            Login::User { .. } if error.is(Known::UserEmpty) || error.is(Known::InvalidAuthToken) => 1,
+            _ => 0,
+        }
     }
 
     async fn attempts<Q, A, S>(&self, repeat: RetryPolicy, until: Option<Instant>, ask: Q, send: S) -> Result<A, Error>

@@ -1,8 +1,6 @@
 //! Completes command lines. A shell's script passes the typed words to `PROGRAM __complete --`, and offers the words
 //! that this prints, or else files.
 
-use bytes::Bytes;
-
 use crate::{
     commands::ROOT,
     spec::{CommandPath, FlagType},
@@ -76,16 +74,16 @@ impl<'w> TypedWords<'w> {
 
 /// Returns the output for a call from a shell's script; `None` if `words` are another command.
 ///
-/// Scripts that etcd's own etcdctl has printed stay installed when the binary is replaced. They pass no `--`, and
+/// Scripts that etcd's own tools have printed stay installed when the binary is replaced. They pass no `--`, and
 /// expect the format of the Go library cobra.
-pub(crate) fn respond(words: &[Bytes]) -> Option<String> {
+pub fn respond(words: &[impl AsRef<[u8]>], candidates: fn(&TypedWords<'_>) -> Vec<Candidate>) -> Option<String> {
     let (command, words) = words.split_first()?;
-    let has_descriptions = match &command[..] {
+    let has_descriptions = match command.as_ref() {
         b"__complete" => true,
         b"__completeNoDesc" => false,
         _ => return None,
     };
-    let words: Vec<String> = words.iter().map(|word| String::from_utf8_lossy(word).into_owned()).collect();
+    let words: Vec<String> = words.iter().map(|word| String::from_utf8_lossy(word.as_ref()).into_owned()).collect();
     let is_our_script = words.len() > 1 && words[0] == "--";
     let typed = TypedWords::new(&words[usize::from(is_our_script)..]);
     let candidates = candidates(&typed);

@@ -7,7 +7,7 @@
 
 mod arguments;
 mod call;
-mod client;
+pub mod client;
 mod commands;
 pub mod completion;
 pub mod go;
@@ -27,16 +27,13 @@ use std::{ffi::OsString, os::unix::ffi::OsStringExt as _, process::ExitCode, rc:
 
 use bytes::Bytes;
 
+pub use self::commands::ROOT;
 use self::{
     arguments::ParsedArguments,
     call::Call,
     outcome::{CommandResult, Failure, status},
     screen::{Colour, Page, Style},
     spec::CommandPath,
-};
-pub use self::{
-    client::{Connection, Dial},
-    commands::ROOT,
 };
 pub use crate::host::{DialWith, DiscoveryFuture, HostFunctions, RunUtl, TlsFiles, UtlFailure};
 
@@ -84,7 +81,7 @@ fn print_error(text: &str) {
 }
 
 fn dispatch(words: Vec<Bytes>, environment: &[(String, String)], host: HostFunctions) -> CommandResult {
-    if let Some(page) = completion::respond(&words) {
+    if let Some(page) = completion::respond(&words, completion::candidates) {
         return Ok(page.lines().try_for_each(screen::print_line)?);
     }
     let (path, rest) = CommandPath::root(&ROOT).find(words);

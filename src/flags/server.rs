@@ -1,5 +1,6 @@
 //! The flags of the bundled server: every flag of etcd 3.7, and its validation.
 
+mod discovery;
 mod host;
 mod older;
 mod settings;

@@ -3,7 +3,10 @@
 use std::{collections::BTreeSet, path::PathBuf, time::Duration};
 
 use super::{tracing::TracingFlags, url::Url};
-use crate::{discovery::Discovery, logging::LogConfig};
+use crate::{
+    discovery::{Discovery, service::DiscoveryService},
+    logging::LogConfig,
+};
 
 /// The configuration of a process that runs a member. All rules between the fields hold. The files have not been read
 /// yet.
@@ -20,8 +23,10 @@ pub struct ServerConfig {
     pub initial_advertise_peer_urls: Vec<Url>,
     pub advertise_client_urls: Vec<Url>,
 
-    /// The flag that asks for a discovery service. Forebay has none, so a new cluster is refused.
-    pub discovery_service: Option<&'static str>,
+    /// True if `--discovery` names a service of the v2 API. A new cluster is refused then.
+    pub has_v2_discovery: bool,
+    /// The service through which the members of a new cluster find each other.
+    pub discovery_service: Option<DiscoveryService>,
     /// DNS discovery, which replaces the member's `initial_cluster` for a new cluster.
     pub discovery: Option<Discovery>,
 

@@ -1,27 +1,45 @@
-//! Runs DNS discovery before a role starts: for a new member's cluster, or for a gateway's endpoints.
+//! Runs discovery before a role starts: for a new member's cluster, or for a gateway's endpoints.
 
+use anyhow::ensure;
 use forebay_edge::dns::Resolver;
+use forebay_server::{Config, InitialState};
 
-use crate::flags::{gateway::GatewayConfig, server_config::ServerConfig, url::Url};
+use crate::flags::{
+    gateway::GatewayConfig,
+    server_config::{self, ServerConfig},
+};
 
-/// Returns the members that DNS lists, if discovery is configured. A member with a WAL already knows its cluster.
-pub(super) async fn cluster(config: &ServerConfig) -> anyhow::Result<Option<Vec<(String, Vec<Url>)>>> {
-    if config.member.has_wal() {
-        return Ok(None);
+/// Fills in the initial cluster of `member`, if discovery is configured. A member with a WAL already knows its cluster.
+pub(super) async fn cluster(config: &ServerConfig, member: &mut Config) -> anyhow::Result<()> {
+    if member.has_wal() {
+        return Ok(());
     }
-    if let Some(flag) = config.discovery_service {
-        anyhow::bail!(
-            "--{flag} names a discovery service, which is not built in: list the members of the new cluster in \
-             --initial-cluster, or use DNS with --discovery-srv"
+    ensure!(
+        !config.has_v2_discovery,
+        "--discovery names a discovery service of the v2 API, which is not supported: list the members of the new \
+         cluster in --initial-cluster, or use --discovery-srv or --discovery-endpoints"
+    );
+    if let Some(service) = &config.discovery_service {
+        ensure!(
+            member.initial_state == InitialState::New,
+            "a discovery service only founds new clusters: to join one, replace --discovery-endpoints and \
+             --discovery-token by the --initial-cluster that `forebay ctl member add` prints"
         );
+        member.initial_cluster = service.join(&member.name, &member.advertise_peer_urls).await?;
+        tracing::info!(cluster = as_flag(&member.initial_cluster), "discovery joined cluster successfully");
+    } else if let Some(discovery) = &config.discovery {
+        let found = discovery.cluster(&Resolver::system(), &member.name, &config.initial_advertise_peer_urls).await?;
+        (member.initial_cluster, member.is_listed_by_dns) = (server_config::initial_cluster(found), true);
+        let cluster = as_flag(&member.initial_cluster);
+        tracing::info!(cluster, domain = discovery.domain, "found the cluster by DNS");
     }
-    let Some(discovery) = &config.discovery else { return Ok(None) };
-    let own = &config.initial_advertise_peer_urls;
-    let members = discovery.cluster(&Resolver::system(), &config.member.name, own).await?;
-    let shown: Vec<String> =
-        members.iter().flat_map(|(name, urls)| urls.iter().map(move |url| format!("{name}={url}"))).collect();
-    tracing::info!(cluster = shown.join(","), domain = discovery.domain, "found the cluster by DNS");
-    Ok(Some(members))
+    Ok(())
+}
+
+/// Returns members in the syntax of `--initial-cluster`.
+fn as_flag(members: &[(String, Vec<String>)]) -> String {
+    let items = members.iter().flat_map(|(name, urls)| urls.iter().map(move |url| format!("{name}={url}")));
+    items.collect::<Vec<_>>().join(",")
 }
 
 /// Runs DNS discovery for the gateway's endpoints, if it is configured.
@@ -42,7 +60,7 @@ pub(super) async fn endpoints(mut config: GatewayConfig) -> anyhow::Result<Gatew
         tracing::warn!(domain = discovery.domain, "DNS has no usable endpoint; using --endpoints");
         return Ok(config);
     }
-    anyhow::ensure!(!found.is_empty(), "DNS has no usable endpoint under {}", discovery.domain);
+    ensure!(!found.is_empty(), "DNS has no usable endpoint under {}", discovery.domain);
     tracing::info!(endpoints = found.join(","), domain = discovery.domain, "found the endpoints by DNS");
     let tls = &mut config.tls.upstream;
     if tls.server_name.is_none() {

@@ -5,6 +5,7 @@ mod attacks;
 mod checks;
 mod client_certificates;
 mod defaults;
+mod discovery;
 mod endpoints;
 mod faulty_proxy;
 mod gateways;

@@ -189,6 +189,21 @@ async fn reads_are_retried_on_other_endpoints_and_writes_are_not() {
 }
 
 #[tokio::test]
+async fn a_write_that_races_with_changes_of_users_is_sent_again() {
+    static REFUSED: AtomicUsize = AtomicUsize::new(0);
+    let three_times = || match REFUSED.fetch_add(1, Ordering::SeqCst) {
+        ..3 => Err(Known::AuthOldRevision.into()),
+        _ => Ok(()),
+    };
+    let (server, _) = serving(three_times).await;
+    put(&client(&[&server]).await, "").await.expect("the fourth attempt succeeds");
+
+    let (server, asked) = serving(|| Err(Known::AuthOldRevision.into())).await;
+    let error = put(&client(&[&server]).await, "").await.expect_err("no attempt succeeds");
+    assert!(error.is(Known::AuthOldRevision) && asked.load(Ordering::SeqCst) == ATTEMPTS + 1, "{error}");
+}
+
+#[tokio::test]
 async fn a_write_on_a_connection_that_breaks_is_not_sent_again() {
     let (bad, broken) = breaking().await;
     let alone = client(&[&bad]).await;

@@ -64,7 +64,7 @@ pub(super) fn flags(current: &[Flag<ServerSettings>]) -> Vec<Flag<ServerSettings
         ignored("experimental-backend-bbolt-freelist-type", ValueSyntax::Text, "leave it out, the database engine has no such option"),
         ignored("log-package-levels", ValueSyntax::Text, "use --log-level, which applies to all packages"),
         older("discovery", Slot::Text(|s| &mut s.discovery_url), Replacement::Advice("list the members in --initial-cluster")),
-        ignored("discovery-proxy", ValueSyntax::Text, "leave it out, the discovery service is not built in"),
+        ignored("discovery-proxy", ValueSyntax::Text, "leave it out, it belongs to the discovery service of the v2 API"),
         ignored("enable-v2", ValueSyntax::Bool, "leave it out, the etcd v2 API is not served"),
         ignored("experimental-enable-v2v3", ValueSyntax::Text, "leave it out, the etcd v2 API is not served"),
         ignored("next-cluster-version-compatible", ValueSyntax::Bool, "leave it out, members of the next release may join"),

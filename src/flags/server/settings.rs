@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use super::discovery::DiscoverySettings;
 use crate::flags::{gates::GivenGates, go::Duration, tracing::TracingSettings, url::Url};
 
 /// The values of etcd's flags, not validated.
@@ -59,8 +60,7 @@ pub struct ServerSettings {
     pub discovery_url: String,
     pub discovery_srv: String,
     pub discovery_srv_name: String,
-    pub discovery_token: String,
-    pub discovery_endpoints: BTreeSet<String>,
+    pub discovery_service: DiscoverySettings,
 
     pub auto_compaction_mode: String,
     pub auto_compaction_retention: String,
@@ -185,8 +185,7 @@ impl Default for ServerSettings {
             discovery_url: String::new(),
             discovery_srv: String::new(),
             discovery_srv_name: String::new(),
-            discovery_token: String::new(),
-            discovery_endpoints: BTreeSet::new(),
+            discovery_service: DiscoverySettings::default(),
 
             auto_compaction_mode: "periodic".to_owned(),
             auto_compaction_retention: "0".to_owned(),

@@ -5,6 +5,7 @@ use crate::flags::table::{Flag, Slot, ValueSyntax};
 
 const MEMBER: &str = "Member";
 const CLUSTERING: &str = "Clustering";
+const DISCOVERY: &str = "Discovery service";
 const STORAGE: &str = "Storage and compaction";
 const SECURITY: &str = "Security";
 const AUTH: &str = "Auth";
@@ -13,7 +14,6 @@ const UNSAFE: &str = "Unsafe (may break what consensus guarantees)";
 /// The heading of flags that have no effect here.
 pub const UNUSED: &str = "Accepted, but without effect";
 
-const NO_DISCOVERY: &str = "the discovery service is not built in";
 const OF_OLD: &str = "etcd dropped it long ago and still accepts it";
 
 /// The flags of `forebay server`, in the order of the help page.
@@ -63,8 +63,20 @@ pub fn flags() -> Vec<Flag<ServerSettings>> {
         flag(STORAGE, "backups", Text(|s| &mut s.backups), "Directory with saved snapshots. The console and /health report when the newest is too old (Forebay only)."),
         flag(CLUSTERING, "discovery-srv", Text(|s| &mut s.discovery_srv), "DNS domain whose SRV records _etcd-server-ssl._tcp and _etcd-server._tcp name the members of a new cluster."),
         flag(CLUSTERING, "discovery-srv-name", Text(|s| &mut s.discovery_srv_name), "Suffix of the SRV service names, after a hyphen."),
-        flag(CLUSTERING, "discovery-token", Text(|s| &mut s.discovery_token), "Token of the discovery service (refused: not built in).").at("discovery-config.token"),
-        flag(CLUSTERING, "discovery-endpoints", Set(|s| &mut s.discovery_endpoints), "Addresses of the discovery service (refused: not built in).").at("discovery-config.client.endpoints"),
+
+        flag(DISCOVERY, "discovery-endpoints", Set(|s| &mut s.discovery_service.endpoints), "Addresses of a discovery service: another etcd, through which the members of a new cluster find each other.").at("discovery-config.client.endpoints"),
+        flag(DISCOVERY, "discovery-token", Text(|s| &mut s.discovery_service.token), "The name of the new cluster in that service. It replaces --initial-cluster-token.").at("discovery-config.token"),
+        flag(DISCOVERY, "discovery-dial-timeout", Slot::Duration(|s| &mut s.discovery_service.dial_timeout), "Time limit for the login at the service.").at("discovery-config.client.dial-timeout"),
+        flag(DISCOVERY, "discovery-request-timeout", Slot::Duration(|s| &mut s.discovery_service.request_timeout), "Time limit for a request to the service. Then it is sent again.").at("discovery-config.client.request-timeout"),
+        flag(DISCOVERY, "discovery-keepalive-time", Slot::Duration(|s| &mut s.discovery_service.keepalive_time), "Idle time before the service is pinged.").at("discovery-config.client.keepalive-time"),
+        flag(DISCOVERY, "discovery-keepalive-timeout", Slot::Duration(|s| &mut s.discovery_service.keepalive_timeout), "Time limit for the reply to that ping.").at("discovery-config.client.keepalive-timeout"),
+        flag(DISCOVERY, "discovery-insecure-transport", Bool(|s| &mut s.discovery_service.is_plain), "Use no TLS for an address without a scheme, unless a flag below asks for it.").at("discovery-config.client.secure.insecure-transport"),
+        flag(DISCOVERY, "discovery-insecure-skip-tls-verify", Bool(|s| &mut s.discovery_service.tls.is_insecure), "Do not verify the service's certificate. For tests only.").at("discovery-config.client.secure.insecure-skip-tls-verify"),
+        flag(DISCOVERY, "discovery-cert", Text(|s| &mut s.discovery_service.tls.cert), "Client certificate for the service.").at("discovery-config.client.secure.cert"),
+        flag(DISCOVERY, "discovery-key", Text(|s| &mut s.discovery_service.tls.key), "Key of that certificate.").at("discovery-config.client.secure.key"),
+        flag(DISCOVERY, "discovery-cacert", Text(|s| &mut s.discovery_service.tls.cacert), "CAs that sign the service's certificate.").at("discovery-config.client.secure.cacert"),
+        flag(DISCOVERY, "discovery-user", Text(|s| &mut s.discovery_service.user), "User at the service.").at("discovery-config.client.auth.username"),
+        flag(DISCOVERY, "discovery-password", Text(|s| &mut s.discovery_service.password), "Password of that user.").at("discovery-config.client.auth.password").shown_as(|s| "*".repeat(s.discovery_service.password.len().min(3))),
 
         flag(STORAGE, "snapshot-count", Uint(|s| &mut s.snapshot_count), "Applied entries between snapshots."),
         flag(STORAGE, "snapshot-catchup-entries", Uint(|s| &mut s.snapshot_catchup_entries), "Entries kept for slow followers after a snapshot."),
@@ -137,18 +149,7 @@ pub fn flags() -> Vec<Flag<ServerSettings>> {
         unused("backend-bbolt-freelist-type", ValueSyntax::Text, "the database engine has its own free list"),
         unused("enable-pprof", ValueSyntax::Bool, "there is no Go runtime to profile"),
         unused("v2-deprecation", ValueSyntax::Choices(&["not-yet", "write-only", "write-only-skip-check", "write-only-drop-data", "gone"]), "etcd always enforces the default"),
-        unused("discovery-fallback", ValueSyntax::Choice(&["exit", "proxy"]), NO_DISCOVERY),
-        unused("discovery-dial-timeout", ValueSyntax::Duration, NO_DISCOVERY).at("discovery-config.client.dial-timeout"),
-        unused("discovery-request-timeout", ValueSyntax::Duration, NO_DISCOVERY).at("discovery-config.client.request-timeout"),
-        unused("discovery-keepalive-time", ValueSyntax::Duration, NO_DISCOVERY).at("discovery-config.client.keepalive-time"),
-        unused("discovery-keepalive-timeout", ValueSyntax::Duration, NO_DISCOVERY).at("discovery-config.client.keepalive-timeout"),
-        unused("discovery-insecure-transport", ValueSyntax::Bool, NO_DISCOVERY).at("discovery-config.client.secure.insecure-transport"),
-        unused("discovery-insecure-skip-tls-verify", ValueSyntax::Bool, NO_DISCOVERY).at("discovery-config.client.secure.insecure-skip-tls-verify"),
-        unused("discovery-cert", ValueSyntax::Text, NO_DISCOVERY).at("discovery-config.client.secure.cert"),
-        unused("discovery-key", ValueSyntax::Text, NO_DISCOVERY).at("discovery-config.client.secure.key"),
-        unused("discovery-cacert", ValueSyntax::Text, NO_DISCOVERY).at("discovery-config.client.secure.cacert"),
-        unused("discovery-user", ValueSyntax::Text, NO_DISCOVERY).at("discovery-config.client.auth.username"),
-        unused("discovery-password", ValueSyntax::Text, NO_DISCOVERY).at("discovery-config.client.auth.password"),
+        unused("discovery-fallback", ValueSyntax::Choice(&["exit", "proxy"]), "it belongs to the discovery service of the v2 API"),
         unused("cluster-active-size", ValueSyntax::Anything, OF_OLD).not_in_file(),
         unused("cluster-remove-delay", ValueSyntax::Anything, OF_OLD).not_in_file(),
         unused("cluster-sync-interval", ValueSyntax::Anything, OF_OLD).not_in_file(),

@@ -111,11 +111,8 @@ pub fn validate(mut input: SourcedSettings) -> Validation {
         listen_metrics_urls: s.listen_metrics_urls,
         initial_advertise_peer_urls: s.initial_advertise_peer_urls,
         advertise_client_urls: s.advertise_client_urls,
-        discovery_service: match (s.discovery_url.is_empty(), s.discovery_endpoints.is_empty()) {
-            (false, _) => Some("discovery"),
-            (_, false) => Some("discovery-endpoints"),
-            _ => None,
-        },
+        has_v2_discovery: !s.discovery_url.is_empty(),
+        discovery_service: s.discovery_service.into_service(),
         discovery: Discovery::new(s.discovery_srv, s.discovery_srv_name),
         policy: path(&s.policy),
         backups: path(&s.backups),

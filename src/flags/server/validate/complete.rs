@@ -16,7 +16,7 @@ impl SourcedSettings {
     pub(super) fn seeks_cluster(&self) -> bool {
         let s = &self.settings;
         [&s.discovery_srv, &s.discovery_srv_name, &s.discovery_url].iter().any(|given| !given.is_empty())
-            || !s.discovery_endpoints.is_empty()
+            || !s.discovery_service.endpoints.is_empty()
     }
 }
 

@@ -29,7 +29,10 @@ pub(super) fn config(
         advertise_peer_urls: Url::strings(&s.initial_advertise_peer_urls),
         initial_state: if s.initial_cluster_state == "existing" { InitialState::Existing } else { InitialState::New },
         is_listed_by_dns: false,
-        initial_cluster_token: s.initial_cluster_token.clone(),
+        initial_cluster_token: match s.discovery_service.token.as_str() {
+            "" => s.initial_cluster_token.clone(),
+            token => token.to_owned(),
+        },
         force_new_cluster: s.force_new_cluster,
         strict_reconfig_check: s.strict_reconfig_check,
         max_learners: size(s.max_learners),

@@ -126,7 +126,7 @@ pub(super) fn addresses(input: &SourcedSettings, findings: &mut Findings) {
 
 pub(super) fn bootstrap(input: &SourcedSettings, findings: &mut Findings) {
     let s = &input.settings;
-    let discovery = !s.discovery_endpoints.is_empty();
+    let discovery = !s.discovery_service.endpoints.is_empty();
     let ways = [!s.initial_cluster.is_empty(), !s.discovery_srv.is_empty(), discovery, !s.discovery_url.is_empty()];
     if ways.into_iter().filter(|way| *way).count() > 1 {
         findings.problem(
@@ -135,10 +135,10 @@ pub(super) fn bootstrap(input: &SourcedSettings, findings: &mut Findings) {
             "keep --initial-cluster",
         );
     }
-    if s.discovery_token.is_empty() == discovery {
+    if s.discovery_service.token.is_empty() == discovery {
         findings.problem(
             "both --discovery-token and --discovery-endpoints must be set",
-            "leave both out and list the members in --initial-cluster",
+            "give both, or leave both out and list the members in --initial-cluster",
         );
     }
 }
