@@ -249,7 +249,7 @@ impl Client {
             }
         } else if response.events.is_empty() {
             // A progress message: no event up to this revision may follow.
-            assert!(revision >= self.revision, "the revision of a stream does not go down");
+            assert!(revision >= self.revision, "a progress message does not go back");
             // A client may also have created a watcher with the ID -1.
             let is_for_all = response.watch_id == -1 && !self.watchers.contains_key(&-1);
             let about = |id: i64| is_for_all || response.watch_id == id;
@@ -258,12 +258,13 @@ impl Client {
                 assert!(next.is_none_or(|next| next > revision), "{next:?} is still to come at {revision}");
             }
         } else {
-            assert!(revision >= self.revision, "the revision of a stream does not go down");
             let watcher = self.watchers.get_mut(&response.watch_id).expect("only watchers get events");
             for event in response.events {
                 watcher.receive(event, log);
             }
             assert!(log.events[..watcher.at].last().is_none_or(|last| main_of(last) <= revision));
+            let next = watcher.next(log).map(main_of);
+            assert!(response.fragment || next.is_none_or(|next| next > revision), "{next:?} is to come at {revision}");
         }
         self.revision = self.revision.max(revision);
     }

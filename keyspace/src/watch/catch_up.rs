@@ -66,9 +66,7 @@ impl ScanCount {
 
 /// Past events that wait for the rest of their response.
 ///
-/// While a watcher reads the past, the header has the revision at which it was created, and clients such as APISIX
-/// resume after the header. So, as in etcd, a response with past events is sent only when it is complete or full,
-/// however many reads that takes.
+/// As in etcd, a response with past events is sent only when it is complete or full, however many reads that takes.
 #[derive(Default)]
 pub(super) struct PartialResponse {
     changes: Vec<Change>,
@@ -135,6 +133,11 @@ impl HistorySlice {
     pub(super) fn may_wait(&self, partial: Option<&PartialResponse>) -> bool {
         let events = self.watched.len() + partial.map_or(0, |partial| partial.changes.len());
         !self.is_full && (1..SHARED_CHANGES_MIN).contains(&events)
+    }
+
+    /// Returns true if etcd would end a response here.
+    pub(super) fn has_most_revisions(&self) -> bool {
+        self.revisions == SLICE_REVISIONS_MAX
     }
 
     /// Returns true if this read has found no event.

@@ -75,8 +75,8 @@ pub(super) const LONG: usize = 16 << 10;
 
 /// The writing side of a stream.
 ///
-/// The revision in the headers of a stream never goes down. A response may have a lower revision than an earlier
-/// message, for example a created message or a response to another watcher. It then gets the higher revision.
+/// A response with events keeps its own revision, even after a message with a higher one. Clients resume after the
+/// header's revision, or drop a response that repeats it, so a raised header would cost them events.
 pub(super) struct Outbox {
     revision: i64,
     /// A response of at least this size is split for a watcher that wants fragments.
@@ -145,9 +145,6 @@ impl Outbox {
                 ResponseHead { watch_id: *id, revision: *revision, ..ResponseHead::default() }
             }
         };
-        // The revision of a reply is not raised to the highest one sent so far. A client resumes from this revision, so
-        // it must be the revision at which the reply was decided. It cannot be lower than earlier ones, because the
-        // store's revision does not go down.
         self.revision = self.revision.max(head.revision);
         MessageFrame::begin(&head, base, out).finish(out);
         self.messages += 1;
@@ -162,8 +159,7 @@ impl Outbox {
         base: &HeaderBase,
         out: &mut BytesMut,
     ) -> bool {
-        let revision = due.revision.max(self.revision);
-        let head = ResponseHead { watch_id: due.to.id, revision, ..ResponseHead::default() };
+        let head = ResponseHead { watch_id: due.to.id, revision: due.revision, ..ResponseHead::default() };
         if due.bytes > LONG || due.shared.is_some() {
             return self.keep(&head, due, events, base);
         }
@@ -182,7 +178,7 @@ impl Outbox {
             return false;
         }
         frame.finish(out);
-        self.revision = revision;
+        self.revision = self.revision.max(head.revision);
         self.messages += 1;
         self.events += count;
         true
@@ -198,7 +194,7 @@ impl Outbox {
         let (events, fragment_bytes) =
             (EventQueue::new(events, due.shared), due.to.fragment.then_some(self.fragment_bytes));
         let Some(long) = LongResponse::new(head, events, fragment_bytes, base) else { return false };
-        self.revision = head.revision;
+        self.revision = self.revision.max(head.revision);
         self.long = Some(Box::new((long, due.origin)));
         true
     }

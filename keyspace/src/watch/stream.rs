@@ -220,6 +220,7 @@ impl WatchStream {
             sync,
             start_revision: request.start_revision,
             created_at: joined.revision,
+            has_long_past: false,
             periodic_progress: if request.progress_notify { PeriodicProgress::Quiet } else { PeriodicProgress::Off },
             scanned: ScanCount::default(),
             partial: None,

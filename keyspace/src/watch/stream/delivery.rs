@@ -60,7 +60,7 @@ impl WatchStream {
         };
         let filter = watcher.filter(|| self.shared.history.compacted());
         let (mut range, bytes) = (*start as usize..*end as usize, *bytes as usize);
-        let revision = batch.changes[range.end - 1].version.mod_revision();
+        let revision = watcher.header_revision(batch.changes[range.end - 1].version.mod_revision());
         let is_shared = range.len() >= SHARED_CHANGES_MIN && bytes > LONG;
         let shared = is_shared.then(|| filter.share(batch, std::mem::take(&mut range)));
         let due = PendingResponse { to: watcher.target, revision, bytes, origin: EventSource::Hub, shared };
@@ -105,7 +105,7 @@ impl WatchStream {
             self.outbox.write_reply(&WatcherReply::Progress { id, revision }, base, out);
             return;
         }
-        // Meanwhile a created message with a newer revision was sent, and revisions must not go down on a stream. So
+        // Meanwhile a created message with a newer revision was sent, and a notice must not go back before it. So
         // request another notice, which will have that newer revision.
         match scope {
             ProgressScope::Stream => self.request_progress(),
@@ -200,12 +200,12 @@ impl WatchStream {
             return work;
         }
         slice.complete(partial.map(|partial| *partial));
+        watcher.has_long_past |= is_past && slice.has_most_revisions();
         let filter = watcher.filter(|| slice.compacted);
         let bytes = slice.bytes(filter);
         let due = PendingResponse {
             to: watcher.target,
-            // Some clients resume after the header's revision, so it is as low as the stream allows.
-            revision: slice.next - 1,
+            revision: watcher.header_revision(slice.next - 1),
             bytes,
             shared: slice.shared(filter),
             origin: EventSource::History(next),
@@ -258,8 +258,8 @@ impl WatchStream {
                 let shown = events.between(next, upto).iter().filter(|(version, _)| filter.is_watched(version));
                 let shown = shown.map(|(version, prev)| Event { version, prev: prev.as_ref().filter(|_| prev_kv) });
                 let bytes = shown.clone().map(|event| event.len()).sum();
-                let origin = EventSource::Feed(feed_id);
-                let due = PendingResponse { to: watcher.target, revision: upto, bytes, origin, shared: None };
+                let (origin, revision) = (EventSource::Feed(feed_id), watcher.header_revision(upto));
+                let due = PendingResponse { to: watcher.target, revision, bytes, origin, shared: None };
                 if self.outbox.respond(due, shown, base, out) {
                     watcher.got_events();
                 }

@@ -19,6 +19,8 @@ pub(super) struct Watcher {
     pub(super) start_revision: i64,
     /// The store's revision when the watcher was created. Revisions up to it count as the past.
     pub(super) created_at: i64,
+    /// True once its past has not fitted into one response. As in etcd, its headers then have at least `created_at`.
+    pub(super) has_long_past: bool,
     pub(super) periodic_progress: PeriodicProgress,
     /// The changes that it has scanned since it was last synced.
     pub(super) scanned: ScanCount,
@@ -61,6 +63,11 @@ impl SyncState {
 }
 
 impl Watcher {
+    /// The revision in the header of a response that completes the events up to `revision`.
+    pub(super) fn header_revision(&self, revision: i64) -> i64 {
+        if self.has_long_past { revision.max(self.created_at) } else { revision }
+    }
+
     /// The filter for its events. `compacted` returns the compacted revision.
     pub(super) fn filter(&self, compacted: impl FnOnce() -> i64) -> EventFilter<'_> {
         EventFilter { span: &self.span, wants: self.wants, prev_since: self.target.prev_kv.then(compacted) }

@@ -103,7 +103,7 @@ fn a_start_that_is_visible_and_not_yet_published_needs_no_history() {
     client.create(WatchCreateRequest { start_revision: 3, ..on_key("a") });
     assert_eq!(world.hub.stats().unsynced, 0);
     world.hub.publish(&batch);
-    assert_eq!(client.shown(), ["0@3 created", "1@3 created", "0@3 a=2@2", "0@3 a=3@3", "1@3 a=3@3"]);
+    assert_eq!(client.shown(), ["0@3 created", "1@3 created", "0@2 a=2@2", "0@3 a=3@3", "1@3 a=3@3"]);
 }
 
 #[test]

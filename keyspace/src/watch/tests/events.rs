@@ -143,7 +143,10 @@ fn events_that_were_read_before_a_compaction_are_sent() {
         let mut out = BytesMut::new();
         assert_eq!((client.poll(&mut out, 1), out.len()), (StreamPoll::Yield, 0), "the second event is not found yet");
         world.store.compact(compacted);
-        assert_eq!(client.shown(), ["0@200004 w=v@3", then]);
+        let shown = client.shown();
+        let header = shown[0].strip_prefix("0@").and_then(|rest| rest.strip_suffix(" w=v@3")?.parse::<i64>().ok());
+        assert!(header.is_some_and(|header| header < 100_004), "it is not ahead of the second event: {shown:?}");
+        assert_eq!(shown[1..], [then]);
     }
 }
 
@@ -231,8 +234,8 @@ fn compaction_overtakes_a_watcher_that_catches_up_but_no_synced_one() {
     world.store.compact(4);
     assert_eq!(
         client.shown(),
-        ["1@4 created", "0@4 a=2@2", "0@4 a=3@3", "0@4 a=4@4", "1@0 canceled compacted=4"],
-        "the created message came first and said 4, so no later header says less"
+        ["1@4 created", "0@2 a=2@2", "0@3 a=3@3", "0@4 a=4@4", "1@0 canceled compacted=4"],
+        "the created message of another watcher raises no header"
     );
 }
 

@@ -39,13 +39,13 @@ fn b21_a_start_before_the_window_is_fed_and_spliced_at_a_revision_boundary() {
     let request = WatchCreateRequest { prev_kv: true, filters: vec![1], ..from(3) };
     assert_eq!((catch_up.request, catch_up.lasting), (request, false));
     client.stream.feed(catch_up.feed_id, said(&[3, 4]));
-    assert_eq!(client.shown(), ["0@9 a=3@3 a=4@4"]);
+    assert_eq!(client.shown(), ["0@4 a=3@3 a=4@4"]);
     assert_eq!(client.stream.take_feed_command(), Some(FeedCommand::More(catch_up.feed_id)));
     world.put("a", "10");
     client.stream.feed(catch_up.feed_id, said(&[5]));
     assert_eq!(
         client.shown(),
-        ["0@9 a=5@5", "0@10 a=6@6(was 5) a=7@7(was 6) a=8@8(was 7) a=9@9(was 8) a=10@10(was 9)"]
+        ["0@5 a=5@5", "0@10 a=6@6(was 5) a=7@7(was 6) a=8@8(was 7) a=9@9(was 8) a=10@10(was 9)"]
     );
     assert_eq!(client.stream.take_feed_command(), Some(FeedCommand::Close(catch_up.feed_id)));
     assert_eq!(world.hub.stats().unsynced, 0);
@@ -61,7 +61,7 @@ fn b20_duplicate_and_overlapping_feed_events_are_delivered_once() {
     client.read();
     let feed_id = opened(&mut client);
     client.stream.feed(feed_id, said(&[2, 3]));
-    assert_eq!(client.shown(), ["0@9 a=3@3"], "what lies before its start is not for it");
+    assert_eq!(client.shown(), ["0@3 a=3@3"], "what lies before its start is not for it");
     assert_eq!(client.stream.take_feed_command(), Some(FeedCommand::More(feed_id)));
     // The upstream is ahead of the mirror. Later headers have the mirror's revision.
     client.stream.feed(feed_id, said(&[3, 4, 5, 6, 7, 8, 9, 10, 11]));
@@ -122,7 +122,7 @@ fn b15_a_cancelled_watcher_closes_its_feed_and_leaves_nothing_to_its_successor()
     let second = opened(&mut client);
     client.stream.feed(feed_id, said(&[3]));
     client.stream.feed(second, said(&[4, 5]));
-    assert_eq!(client.shown()[0], "1@9 a=4@4 a=5@5", "what was on its way to the first is dropped");
+    assert_eq!(client.shown()[0], "1@5 a=4@4 a=5@5", "what was on its way to the first is dropped");
 }
 
 #[test]

@@ -178,6 +178,10 @@ struct ObservedWatcher<'a> {
     expected: Vec<&'a Event>,
     /// The number of expected events that have arrived.
     got: usize,
+    /// The header's revision in its last complete response with events.
+    header_revision: i64,
+    /// True once a response has had as many revisions as etcd's. As there, headers may then be ahead of the events.
+    has_long_past: bool,
     ended: bool,
 }
 
@@ -196,8 +200,8 @@ pub(crate) fn check(recorder: &Recorder, log: &Log, compacted: i64, finished: bo
         }
         split = response.fragment.then_some(id);
         assert!(
-            revision >= header_revision || response.compact_revision != 0,
-            "header revisions do not go down: {what}"
+            revision >= header_revision || response.compact_revision != 0 || !response.events.is_empty(),
+            "replies and progress notices do not go back: {what}"
         );
         header_revision = header_revision.max(revision);
         if response.created {
@@ -209,7 +213,8 @@ pub(crate) fn check(recorder: &Recorder, log: &Log, compacted: i64, finished: bo
             }
             assert!(request.watch_id == 0 || request.watch_id == id);
             let expected = log.expected(&request, revision);
-            let seen = ObservedWatcher { request, expected, got: 0, ended: false };
+            let seen =
+                ObservedWatcher { request, expected, got: 0, header_revision: 0, has_long_past: false, ended: false };
             if let Some(before) = watchers.insert(id, seen) {
                 assert!(before.ended, "an id is given once at a time: {what}");
             }
@@ -264,6 +269,14 @@ pub(crate) fn check(recorder: &Recorder, log: &Log, compacted: i64, finished: bo
         let mut revisions: Vec<i64> = response.events.iter().map(main_of).collect();
         revisions.dedup();
         assert!(revisions.len() <= 1000);
+        seen.has_long_past |= revisions.len() == 1000;
+        assert!(revision >= seen.header_revision, "a watcher's headers do not go down: {what}");
+        if !response.fragment {
+            seen.header_revision = revision;
+            if !seen.has_long_past {
+                bookmarks(seen, revision, &what);
+            }
+        }
     }
     if finished {
         assert!(asked.is_empty(), "every request is answered");

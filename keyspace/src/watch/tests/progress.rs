@@ -68,7 +68,7 @@ fn b01_progress_overtaken_by_a_created_message_reports_the_newer_revision() {
     client.create(on_key("b"));
     assert_eq!(client.shown(), ["1@3 created"]);
     world.hub.publish(&second);
-    assert_eq!(client.shown(), ["0@3 a=2@2"], "revisions do not go down on a stream");
+    assert_eq!(client.shown(), ["0@2 a=2@2"], "a client that resumes after 3 would miss the next event");
     world.hub.publish(&third);
     assert_eq!(client.shown(), ["0@3 a=3@3", "-1@3"]);
 }
