@@ -260,7 +260,8 @@ impl Compaction {
         );
         let _ = current.done.send(());
         let churn = std::mem::replace(&mut self.last_removed_bytes, current.removed_bytes).min(current.removed_bytes);
-        self.shrink_file(FileUsage { size: db.size(), in_use: db.size_in_use(), churn });
+        // A running backup keeps the removed pages in use, but a copy leaves them out.
+        self.shrink_file(FileUsage { size: db.size(), in_use: db.size_of_content(), churn });
     }
 
     /// Shrinks a fragmented file. This rewrites at most a few times its free space, and no request waits for it.

@@ -143,6 +143,23 @@ async fn a_compaction_of_scattered_versions_hardly_grows_the_file() {
 
 #[tokio::test]
 async fn space_that_a_compaction_freed_is_given_back_while_serving() {
+    compact_until_the_file_shrinks(&with_a_long_history().await).await;
+}
+
+#[tokio::test]
+async fn space_that_a_compaction_freed_is_given_back_during_a_backup() {
+    let node = with_a_long_history().await;
+    let mut backup = node.open("/etcdserverpb.Maintenance/Snapshot").await;
+    backup.send(&SnapshotRequest {});
+    let first: SnapshotResponse = backup.next().await.unwrap();
+    compact_until_the_file_shrinks(&node).await;
+    let (rest, status) = backup.rest::<SnapshotResponse>().await;
+    assert_eq!(status.code(), Code::Ok, "{status:?}");
+    let received = first.blob.len() + rest.iter().map(|part| part.blob.len()).sum::<usize>();
+    assert!(received > 50 << 20, "the backup has the history: {received} bytes");
+}
+
+async fn with_a_long_history() -> Node {
     let node = Node::start().await;
     for n in 0..60 {
         node.put(put("often", &format!("{}", n % 10).repeat(1_000_000))).await.unwrap();
@@ -150,6 +167,10 @@ async fn space_that_a_compaction_freed_is_given_back_while_serving() {
     node.hash(HashRequest {}).await.unwrap();
     let full = node.status(StatusRequest {}).await.unwrap();
     assert!(full.db_size > 50 << 20, "{full:?}");
+    node
+}
+
+async fn compact_until_the_file_shrinks(node: &Node) {
     node.compact(CompactionRequest { revision: 60, physical: true }).await.unwrap();
     let began = std::time::Instant::now();
     loop {

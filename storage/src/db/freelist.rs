@@ -124,7 +124,6 @@ impl Freelist {
         self.free.len()
     }
 
-    #[cfg(test)]
     pub(super) fn pending_count(&self) -> u64 {
         self.pending.iter().map(|pending| pending.run.count).sum()
     }

@@ -257,6 +257,14 @@ impl Db {
         store.state(|state| state.meta.size() - state.free_pages * store.page_size as u64)
     }
 
+    /// The part of [`size_in_use`](Self::size_in_use) that the last commit needs, without the pages that only open
+    /// readers still see. Waits for the writer.
+    #[must_use]
+    pub fn size_of_content(&self) -> u64 {
+        let writer = self.shared.writer.lock();
+        self.size_in_use() - writer.freelist.pending_count() * writer.store.page_size as u64
+    }
+
     /// The transaction id of the last commit.
     #[must_use]
     pub fn txid(&self) -> u64 {
