@@ -98,7 +98,7 @@ impl RevisionFacts {
                     }
                 }
                 (Request::Kv(_) | Request::Revoke(_), Outcome::Unknown) => known.unanswered.push(index),
-                // The response's header may have a later revision than the revoke itself.
+                // A revoke may delete no key, so its header need not name a revision of its own.
                 (Request::Revoke(_), Outcome::Answered { .. }) => known.unanswered.push(index),
                 _ => {}
             }

@@ -327,7 +327,7 @@ impl ReplicatedState {
         self.quotas.observe(txn.changes());
         drop(txn);
         self.ops.push(BackendOp::Delete { bucket: schema::LEASE, key: schema::lease_key(id) });
-        Ok(Outcome::Done)
+        Ok(Outcome::LeaseRevoke(keyspace.revision()))
     }
 
     /// Applies checkpoints of leases.

@@ -40,6 +40,8 @@ pub enum Outcome {
     Compact(oneshot::Receiver<()>),
     /// A granted lease.
     LeaseGrant(Grant),
+    /// A revoked lease, with the revision that deleted its keys. Without keys, it is the current one.
+    LeaseRevoke(i64),
     /// The alarms that were listed or changed.
     Alarm(Vec<AlarmMember>),
     /// A login.

@@ -38,8 +38,10 @@ pub(super) async fn revoke(member: &Member, request: Request) -> Result<Response
     let deadline = member.deadline(&parts.headers)?;
     let caller = member.caller(&parts, deadline).await?;
     let request = InternalRaftRequest { lease_revoke: Some(revoke), ..Default::default() };
-    member.propose(&caller, request, deadline).await?;
-    Ok(grpc::reply_message(&LeaseRevokeResponse { header: Some(member.header()) }))
+    let Outcome::LeaseRevoke(revision) = member.propose(&caller, request, deadline).await? else {
+        unreachable!("a revoke was proposed")
+    };
+    Ok(grpc::reply_message(&LeaseRevokeResponse { header: Some(member.header_at(revision)) }))
 }
 
 pub(super) async fn time_to_live(member: &Member, request: Request) -> Result<Response, Status> {

@@ -1,6 +1,7 @@
 //! The IDs, term and revision in response headers.
 
 use forebay_proto::etcdserverpb::{alarm_request::AlarmAction, request_op::Request as Op, response_op::Response, *};
+use futures::future::try_join_all;
 
 use crate::support::{
     Node, alarm, all, compaction, delete, get, grant, op, put, watch_cancel, watch_create, watch_progress, watching,
@@ -42,6 +43,19 @@ async fn every_response_has_the_member_id_and_the_resulting_revision() {
     assert_eq!(at(node.hash_kv(HashKvRequest { revision: 0 }).await.unwrap().header), 7);
     let listed = node.alarm(alarm(AlarmAction::Get, 0, AlarmType::None)).await.unwrap();
     assert_eq!(at(listed.header), 7);
+}
+
+#[tokio::test]
+async fn revokes_that_are_applied_together_each_have_their_own_revision() {
+    let node = Node::start().await;
+    for id in 1..=20 {
+        node.grant(grant(id, 600)).await.unwrap();
+        node.put(PutRequest { lease: id, ..put(&id.to_string(), "") }).await.unwrap();
+    }
+    let revoked = try_join_all((1..=20).map(|id| node.revoke(LeaseRevokeRequest { id }))).await.unwrap();
+    let mut revisions: Vec<i64> = revoked.into_iter().map(|response| revision(&node, response.header)).collect();
+    revisions.sort_unstable();
+    assert_eq!(revisions, Vec::from_iter(22..=41));
 }
 
 #[tokio::test]
