@@ -21,16 +21,15 @@ use super::{
 use crate::{Body, BoxError, Request};
 
 /// Returns the request with decompressed messages of at most `max` bytes each. Only gzip is supported. With another
-/// encoding, the first compressed message is refused, because the upstream might support that encoding and read a
-/// request that no layer has checked.
+/// encoding, the first compressed message is refused. Of several encodings, the last one counts, as in etcd.
 pub fn inflated(mut request: Request, max: usize) -> Request {
-    let Some(encoding) = field(request.headers(), &ENCODING).filter(|encoding| *encoding != "identity") else {
+    if field(request.headers(), &ENCODING).is_none() {
         return request;
-    };
-    let unknown = (encoding != "gzip").then(|| encoding.clone());
-    if unknown.is_none() {
-        request.headers_mut().remove(ENCODING);
     }
+    let last = request.headers().get_all(ENCODING).iter().next_back().cloned();
+    request.headers_mut().remove(ENCODING);
+    let Some(encoding) = last.filter(|encoding| encoding != "identity") else { return request };
+    let unknown = Some(encoding).filter(|encoding| encoding != "gzip");
     request.map(|body| Body::new(InflatedBody { body, unknown, buffer: ReceiveBuffer::default(), max }))
 }
 
@@ -135,13 +134,15 @@ mod tests {
         read_of("gzip", wire, size, max).await
     }
 
-    async fn read_of(encoding: &'static str, wire: &[u8], size: usize, max: usize) -> Result<Bytes, Status> {
+    async fn read_of(encodings: &'static str, wire: &[u8], size: usize, max: usize) -> Result<Bytes, Status> {
         let pieces: Vec<_> =
             wire.chunks(size).map(|piece| Ok::<_, BoxError>(Frame::data(piece.to_vec().into()))).collect();
         let mut request = Request::new(Body::new(StreamBody::new(stream::iter(pieces))));
-        request.headers_mut().insert(ENCODING, HeaderValue::from_static(encoding));
+        for encoding in encodings.split(' ') {
+            request.headers_mut().append(ENCODING, HeaderValue::from_static(encoding));
+        }
         let request = inflated(request, max);
-        assert_eq!(request.headers().contains_key(ENCODING), encoding != "gzip");
+        assert!(!request.headers().contains_key(ENCODING));
         let read = request.into_body().collect().await.map_err(|error| *error.downcast::<Status>().unwrap())?;
         Ok(read.to_bytes())
     }
@@ -155,6 +156,13 @@ mod tests {
         for size in [1, 7, 10_000] {
             assert_eq!(read(&wire, size, 1000).await.unwrap(), plain, "in pieces of {size}");
         }
+    }
+
+    #[tokio::test]
+    async fn the_last_of_several_encodings_counts() {
+        let wire = flagged(1, &zipped(b"content"));
+        assert_eq!(read_of("identity gzip", &wire, 100, 100).await.unwrap(), framed(b"content"));
+        assert_eq!(read_of("gzip identity", &wire, 100, 100).await.unwrap(), wire);
     }
 
     #[tokio::test]

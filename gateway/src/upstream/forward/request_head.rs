@@ -27,7 +27,8 @@ pub(super) fn outbound(head: &request::Parts, address: &Address, deadline: Optio
     }
     let headers = outbound.headers_mut();
     *headers = head.headers.clone();
-    for name in [HOST, CONTENT_LENGTH] {
+    // Without an encoding, the upstream refuses a message that is still compressed, which no layer could check.
+    for name in [HOST, CONTENT_LENGTH, grpc::ENCODING] {
         // Few calls have these fields, and looking for one costs less than removing it.
         if grpc::field(headers, &name).is_some() {
             headers.remove(name);
@@ -67,10 +68,12 @@ mod tests {
     }
 
     #[test]
-    fn metadata_passes_and_the_host_does_not() {
+    fn metadata_passes_and_the_host_and_the_encoding_do_not() {
         let request = http::Request::post("/etcdserverpb.KV/Range")
             .header("host", "gateway:2379")
             .header("te", "gzip")
+            .header("grpc-encoding", "identity")
+            .header("grpc-encoding", "gzip")
             .header("user-agent", "grpc-go/1.79")
             .header("token", "abc")
             .header("trace-bin", "AAEC")
@@ -82,7 +85,7 @@ mod tests {
         let outbound = outbound(&request.into_parts().0, &address, None);
         assert_eq!(outbound.uri(), "http://etcd:2379/etcdserverpb.KV/Range");
         let headers = outbound.headers();
-        assert!(!headers.contains_key("host"));
+        assert!(!headers.contains_key("host") && !headers.contains_key("grpc-encoding"));
         assert_eq!(headers["te"], "trailers");
         assert_eq!(headers["user-agent"], "grpc-go/1.79");
         assert_eq!(headers["token"], "abc");
