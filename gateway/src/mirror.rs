@@ -8,6 +8,7 @@
 //! The gateway does not decide about permissions. Before each response from the mirror, the upstream itself checks the
 //! caller's token and the permission for the range. In case of doubt, the request is passed on to the upstream.
 
+mod compactions;
 mod config;
 mod feed;
 mod fragments;

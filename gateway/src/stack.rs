@@ -42,7 +42,11 @@ pub(crate) fn build(
 
     let is = |rpc: Rpc| move |call: &Call| call.method.rpc == rpc;
     let may_be_mirrored = move |call: &Call| {
-        has_mirror && matches!(call.method.rpc, Rpc::Range | Rpc::RangeStream | Rpc::Watch | Rpc::LeaseKeepAlive)
+        has_mirror
+            && matches!(
+                call.method.rpc,
+                Rpc::Range | Rpc::RangeStream | Rpc::Watch | Rpc::LeaseKeepAlive | Rpc::Compact
+            )
     };
     // The responses of a single member in this process are always in order.
     let may_be_stale = move |_: &Call| has_mirror || is_remote_upstream;

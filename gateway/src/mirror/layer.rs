@@ -8,6 +8,7 @@ use futures::FutureExt as _;
 use http::HeaderMap;
 
 use super::{
+    compactions,
     metrics::MirrorOutcome,
     reads::{self, RangeForm, ReadOutcome},
     start::ActiveMirror,
@@ -41,7 +42,7 @@ impl<S: Handler> SkippableLayer for MirrorLayer<S> {
 }
 
 impl<S: Handler> Handler for MirrorLayer<S> {
-    /// Must get only ranges, watches and keep-alives. `stack.rs` takes all other calls past this layer.
+    /// Must get only ranges, watches, keep-alives and compactions. `stack.rs` takes all other calls past this layer.
     async fn handle(&self, call: Box<Call>) -> Result<Box<Response>, CallFailure> {
         let Some(active) = &self.active else { return self.inner.handle(call).await };
         if grpc::requires_leader(call.request.headers()) {
@@ -59,6 +60,7 @@ impl<S: Handler> Handler for MirrorLayer<S> {
             Rpc::LeaseKeepAlive if !has_unusual_metadata(call.request.headers()) => {
                 return Ok(active.tracker.raise_headers(active.renewals.serve(call)).into());
             }
+            Rpc::Compact => compactions::wait_for_mirror(&active.state, call).boxed().await,
             _ => call,
         };
         self.inner.handle(call).await

@@ -111,6 +111,24 @@ async fn b29_a_compaction_past_the_gateway_takes_effect_at_once() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_compaction_waits_for_a_mirror_that_lags_but_not_for_long() {
+    let setup = Setup::new().await;
+    let delay_of = async |revision| {
+        let (began, sent) = (tokio::time::Instant::now(), setup.etcd.calls("Compact"));
+        setup.call("KV/Compact", pb::CompactionRequest { revision, physical: false }.encode_to_vec(), None).await;
+        assert_eq!(setup.etcd.calls("Compact"), sent + 1);
+        began.elapsed().as_millis()
+    };
+    let mirrored = setup.etcd.put("k", "v3");
+    assert!(delay_of(mirrored).await < 100);
+    setup.etcd.set_mute(true);
+    let missing = setup.etcd.put("k", "v4");
+    assert!(delay_of(mirrored).await < 100 && delay_of(missing + 1).await < 100);
+    let delay = delay_of(missing).await;
+    assert!((500..10_100).contains(&delay), "{delay} ms");
+}
+
+#[tokio::test(start_paused = true)]
 async fn b34_reads_of_the_compacted_past_do_not_keep_others_from_the_mirror() {
     let setup = Setup::new().await;
     setup.etcd.put("k", "v3");

@@ -1,0 +1,37 @@
+//! Delays a compaction until the mirror has reached its revision.
+//!
+//! During a burst of writes, the mirror's watch lags. A compaction that overtook it would end every watcher of the
+//! gateway, although etcd itself would keep those of quiet keys.
+
+use std::time::Duration;
+
+use forebay_proto::etcdserverpb::CompactionRequest;
+use prost::Message as _;
+use tokio::time::{self, Instant};
+
+use super::{reads::quorum_read_request::ReadCheck, state::MirrorState};
+use crate::{own_calls::identity::CallerIdentity, request::call::Call};
+
+/// The longest delay. A cluster that is out of space must be compacted even if the mirror is stuck.
+const DELAY_MAX: Duration = Duration::from_secs(10);
+
+/// Returns the call when it may be sent. That takes at most half of the call's time.
+pub(super) async fn wait_for_mirror(state: &MirrorState, call: Box<Call>) -> Box<Call> {
+    let (Some(serving), Ok(compaction)) = (state.serving(), CompactionRequest::decode(&*call.message)) else {
+        return call;
+    };
+    if serving.reached.revision() >= compaction.revision {
+        return call;
+    }
+    let (identity, left) = (CallerIdentity::of(call.request.headers()), call.deadline.map(|at| at - Instant::now()));
+    let reaching = async {
+        // The upstream refuses a future revision, so nothing is gained by waiting for it.
+        let current = state.quorum_reads.authorize(&identity, false, &ReadCheck::default()).await;
+        if current.is_ok_and(|current| current >= compaction.revision) {
+            state.progress_wanted.notify_one();
+            serving.reached.wait(compaction.revision).await;
+        }
+    };
+    let _ = time::timeout(left.map_or(DELAY_MAX, |left| DELAY_MAX.min(left / 2)), reaching).await;
+    call
+}
