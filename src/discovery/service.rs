@@ -14,6 +14,7 @@ use forebay_ctl::{
     client::{Client, ClientSettings, Error, Login, RetryPolicy, stubs},
 };
 use forebay_proto::{
+    Error as Known,
     etcdserverpb::{PutRequest, RangeRequest},
     mvccpb::KeyValue,
     prefix_end,
@@ -100,6 +101,10 @@ impl DiscoveryService {
                 Some(Error::Deadline { because: Some(error) }) => warn_unreachable(error),
                 Some(error @ Error::Deadline { .. }) => warn_unreachable(error),
                 Some(error) if error.is_unavailable() => warn_unreachable(error),
+                Some(error) if error.is(Known::UserEmpty) || error.is(Known::PermissionDenied) => bail!(
+                    "{error}: give --discovery-user and --discovery-password of a user who may read and write {}",
+                    self.key("")
+                ),
                 _ => return Err(failure),
             }
             tokio::time::sleep(RETRY_INTERVAL).await;
@@ -173,16 +178,19 @@ fn warn_unreachable(error: &dyn std::fmt::Display) {
 /// Returns the first `size` registrations. Fails if `own` cannot become one of them.
 fn founders(mut members: Vec<Registration>, size: usize, own: &Registration) -> anyhow::Result<Vec<Registration>> {
     members.truncate(size);
-    if let Some(Registration { key, name, .. }) = members.iter().find(|it| it.name == own.name && it.key != own.key) {
+    ensure!(
+        members.len() < size || members.contains(own),
+        "cluster is full: its {size} members have registered. Add this one with `forebay ctl member add`, after \
+         `member remove` if it replaces one. Then start it with the flags that this prints, instead of \
+         --discovery-endpoints and --discovery-token"
+    );
+    if let Some(other) = members.iter().find(|other| (other.name == own.name) != (other.key == own.key)) {
         bail!(
-            "the name {name} is registered with other peer URLs: give each member its own --name, or delete the key \
-             {key} if that member will not start"
+            "{} is registered already: give each member its own --name and --initial-advertise-peer-urls, or delete \
+             the key {} if that member will not start",
+            other.value(),
+            other.key
         );
     }
-    ensure!(
-        members.len() < size || members.iter().any(|member| member.key == own.key),
-        "cluster is full: its {size} members have registered. Add this one with `forebay ctl member add`, and start it \
-         with the flags that this prints instead of --discovery-endpoints and --discovery-token"
-    );
     Ok(members)
 }

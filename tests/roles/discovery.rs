@@ -40,19 +40,25 @@ async fn members_wait_for_the_service_and_each_other_and_need_it_only_once() {
     let at_service = format!("--discovery-endpoints={endpoint} --discovery-request-timeout=1s");
 
     service.signal(Signal::STOP);
-    let mut first = spawn(dir, "first", &at_service);
+    let first_flags = flags("first", &at_service);
+    let mut first = Role::spawn(dir, "first", "server", "http", &first_flags);
     first.wait_for_log("cannot reach the discovery service", 60).await;
     service.signal(Signal::CONT);
     first.wait_for_log("waiting for peers", 60).await;
-    let twin = refusal(dir, "first", &at_service);
-    assert!(twin.contains("the name first is registered with other peer URLs"), "{twin}");
+    let same_url = first_flags.iter().find(|flag| flag.starts_with("--initial-advertise-peer-urls")).unwrap();
+    for twin in [refusal(dir, "first", &at_service), refusal(dir, "twin", &format!("{at_service} {same_url}"))] {
+        assert!(twin.contains("is registered already"), "{twin}");
+    }
+    first.end(1).await;
+    first = Role::spawn(dir, "first", "server", "http", &first_flags);
 
     let mut second = spawn(dir, "second", &at_service);
     first.ready();
     second.ready();
     forebay(dir, &format!("ctl --endpoints=127.0.0.1:{} put key value", first.port)).unwrap();
-    let surplus = refusal(dir, "third", &at_service);
-    assert!(surplus.contains("cluster is full"), "{surplus}");
+    for surplus in [refusal(dir, "third", &at_service), refusal(dir, "second", &at_service)] {
+        assert!(surplus.contains("cluster is full"), "{surplus}");
+    }
 
     drop(service);
     second.restart();
@@ -81,7 +87,7 @@ async fn a_service_with_tls_and_auth_is_used_and_mistakes_are_named() {
         let log = refusal(dir, "only", flags);
         assert!(log.contains(reason) && !log.contains("secret"), "{log}");
     };
-    assert_refused(&at_service, "user name is empty");
+    assert_refused(&at_service, "user name is empty: give --discovery-user");
     assert_refused(&format!("{as_root}-mistyped"), "authentication failed");
     assert_refused(&as_root, &format!("forebay ctl put {SIZE_KEY} 3"));
     ctl(&format!("put {SIZE_KEY} 0"));

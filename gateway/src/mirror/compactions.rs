@@ -14,6 +14,8 @@ use crate::{own_calls::identity::CallerIdentity, request::call::Call};
 
 /// The longest delay. A cluster that is out of space must be compacted even if the mirror is stuck.
 const DELAY_MAX: Duration = Duration::from_secs(10);
+/// The time limit for reading the upstream's revision. Without a quorum, the compaction fails anyway.
+const QUORUM_READ_MAX: Duration = Duration::from_secs(1);
 
 /// Returns the call when it may be sent. That takes at most half of the call's time.
 pub(super) async fn wait_for_mirror(state: &MirrorState, call: Box<Call>) -> Box<Call> {
@@ -26,8 +28,9 @@ pub(super) async fn wait_for_mirror(state: &MirrorState, call: Box<Call>) -> Box
     let (identity, left) = (CallerIdentity::of(call.request.headers()), call.deadline.map(|at| at - Instant::now()));
     let reaching = async {
         // The upstream refuses a future revision, so nothing is gained by waiting for it.
-        let current = state.quorum_reads.authorize(&identity, false, &ReadCheck::default()).await;
-        if current.is_ok_and(|current| current >= compaction.revision) {
+        let no_checks = ReadCheck::default();
+        let current = time::timeout(QUORUM_READ_MAX, state.quorum_reads.authorize(&identity, false, &no_checks)).await;
+        if matches!(current, Ok(Ok(current)) if current >= compaction.revision) {
             state.progress_wanted.notify_one();
             serving.reached.wait(compaction.revision).await;
         }

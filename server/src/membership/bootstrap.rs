@@ -28,6 +28,17 @@ pub enum BootstrapError {
     /// Two members in the list have the same URL.
     #[error("initial cluster has duplicate url {0}; give each member of --initial-cluster its own URL")]
     DuplicateUrl(String),
+    /// Only its name says that this member is one that has run before. It would take the ID of that member.
+    #[error(
+        "the member {name} at {listed} has run before; check --name, or if this is that member, give that URL in \
+         --initial-advertise-peer-urls"
+    )]
+    NameInUse {
+        /// The name of this member.
+        name: String,
+        /// The peer URLs that the list has for that name.
+        listed: String,
+    },
     /// This member advertises other peer URLs than those in the list.
     #[error(
         "--initial-cluster has {name}={listed} but --initial-advertise-peer-urls={advertised}; make the two the same"
@@ -134,29 +145,15 @@ pub(crate) async fn plan(
 ) -> Result<BootstrapPlan, BootstrapError> {
     let listed = listed(config)?;
     let own = own(config, &listed)?.clone();
-    check_advertised(config, &listed, &own).await?;
+    let is_advertised = peer_urls::are_same(&own.peer_urls, &config.advertise_peer_urls).await;
     match config.initial_state {
+        InitialState::New if !is_advertised => {
+            let (listed, advertised) = (own.peer_urls.join(","), config.advertise_peer_urls.join(","));
+            Err(BootstrapError::Advertised { name: own.name, listed, advertised })
+        }
         InitialState::New => closing_connections(ports, found(config, client, listed, own)).await,
-        InitialState::Existing => join(config, client, listed, own).await,
+        InitialState::Existing => join(config, client, listed, own, is_advertised).await,
     }
-}
-
-/// Compares the advertised peer URLs with those that the list has for this member.
-///
-/// A member that joins has its URLs from `member add`, so etcd ignores the flag, and RKE2 leaves it out. But the URLs
-/// of another member show that the name is wrong, and this member would take the ID of a third.
-async fn check_advertised(config: &Config, listed: &[MemberRecord], own: &MemberRecord) -> Result<(), BootstrapError> {
-    let (advertised, is_joining) = (&config.advertise_peer_urls, config.initial_state == InitialState::Existing);
-    if is_joining && peer_urls::are_default(advertised) || peer_urls::are_same(&own.peer_urls, advertised).await {
-        return Ok(());
-    }
-    let (name, own_urls) = (own.name.clone(), own.peer_urls.join(","));
-    let mismatch = BootstrapError::Advertised { name, listed: own_urls, advertised: advertised.join(",") };
-    if !is_joining || find_by_urls(listed, advertised).await.is_some() {
-        return Err(mismatch);
-    }
-    tracing::warn!("{mismatch}");
-    Ok(())
 }
 
 /// Closes connections to the peer ports while this member asks the others.
@@ -233,11 +230,14 @@ fn new_cluster(members: Vec<MemberRecord>, member_id: u64) -> BootstrapPlan {
 }
 
 /// Joins a running cluster. Its members provide the ID of this member.
+///
+/// The member has its peer URLs from `member add`. So as in etcd, it need not advertise them, and RKE2's do not.
 async fn join(
     config: &Config,
     client: &PeerClient,
     listed: Vec<MemberRecord>,
     own: MemberRecord,
+    is_advertised: bool,
 ) -> Result<BootstrapPlan, BootstrapError> {
     // An old record may name a host that now belongs to another cluster.
     let expected = config.is_listed_by_dns.then_some(&own);
@@ -246,6 +246,9 @@ async fn join(
     let member_id = match_members(&listed, &members, &own, config.is_listed_by_dns).await?;
     check_learners(&members, config.max_learners)?;
     if members.iter().any(|member| member.id == member_id && !member.client_urls.is_empty()) {
+        if !is_advertised {
+            return Err(BootstrapError::NameInUse { name: own.name, listed: own.peer_urls.join(",") });
+        }
         tracing::warn!(
             "this member has run before, and has lost its log with its votes and acknowledgements; {}",
             RaftError::HEAL_ADVICE
@@ -392,20 +395,6 @@ mod tests {
             error.contains("m1=http://localhost:1 but --initial-advertise-peer-urls=http://127.0.0.1:2380"),
             "{error}"
         );
-    }
-
-    #[tokio::test]
-    async fn a_member_that_joins_may_advertise_any_urls_but_those_of_another_member() {
-        let members = [("m1", "http://127.0.0.1:1"), ("m2", "http://127.0.0.1:2"), ("m3", "http://localhost:2380")];
-        let is_accepted = async |initial_state, url: &str| {
-            let config = Config { initial_state, advertise_peer_urls: vec![url.into()], ..config(&members) };
-            let listed = listed(&config).unwrap();
-            check_advertised(&config, &listed, &listed[0]).await.is_ok()
-        };
-        for url in ["http://localhost:2380", "http://127.0.0.1:3"] {
-            assert!(is_accepted(InitialState::Existing, url).await && !is_accepted(InitialState::New, url).await);
-        }
-        assert!(!is_accepted(InitialState::Existing, "http://127.0.0.1:2").await);
     }
 
     #[tokio::test]

@@ -27,16 +27,11 @@ pub async fn are_same(ours: &[String], theirs: &[String]) -> bool {
     unmatched.is_empty()
 }
 
-/// Returns true if these are the URLs of a member that has no `--initial-advertise-peer-urls`.
-pub(super) fn are_default(advertised: &[String]) -> bool {
-    advertised == Config::default().advertise_peer_urls
-}
-
 /// Warns if the member advertises other peer URLs than those of its record. It works as long as it reaches the others,
 /// but they cannot send it a snapshot.
 pub(crate) async fn warn_if_moved(stored: MemberRecord, advertised: Vec<String>) {
     // Only the first start needs the flag, so later ones may leave it out.
-    if are_default(&advertised) || are_same(&stored.peer_urls, &advertised).await {
+    if advertised == Config::default().advertise_peer_urls || are_same(&stored.peer_urls, &advertised).await {
         return;
     }
     tracing::warn!(

@@ -147,6 +147,20 @@ async fn every_member_writes_and_reads_what_the_others_wrote() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_member_joins_without_advertising_its_url_but_not_under_the_name_of_another() {
+    let mut cluster = Cluster::start(1, |_| {}).await;
+    let no_url = |config: &mut Config| config.advertise_peer_urls = Config::default().advertise_peer_urls;
+    cluster.join(&HeaderMap::new(), no_url).await.put(put("k", "1")).await.unwrap();
+    assert_eq!(cluster.agree().await, 2);
+    let twin = Node::try_on_disk(Arc::new(new_dir()), Arc::new(OsDisk), |config| {
+        configure(config, "m1", "http://localhost:2380", &cluster.list);
+        config.initial_state = InitialState::Existing;
+    });
+    let refusal = twin.await.err().expect("m1 is running").to_string();
+    assert!(refusal.contains("has run before; check --name"), "{refusal}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_member_joins_although_dns_also_lists_a_host_of_another_cluster() {
     let mut clusters = [Cluster::start(1, |_| {}).await, Cluster::start(1, |_| {}).await];
     // Hosts are asked in the order of their URLs.

@@ -230,7 +230,7 @@ impl WatchStream {
     /// the history.
     ///
     /// The upstream of the feed may be ahead of the history. Events are held back until the history has reached their
-    /// revision. Otherwise later headers on this stream would have lower revisions.
+    /// revision. Otherwise later replies and progress notices would have lower revisions than these events.
     pub(super) fn write_fed(&mut self, feed_id: FeedId, fed: FeedItem, base: &HeaderBase, out: &mut BytesMut) {
         let handle = feed_id.watcher();
         let watcher = &mut self.watchers[handle];
