@@ -1,6 +1,6 @@
-//! Founds a cluster through a discovery service: another etcd, in which each new member registers itself.
+//! Starts a new cluster through a discovery service: another etcd, in which each member registers itself.
 //!
-//! The keys are etcd's, so members of etcd and of Forebay can found a cluster together. The operator writes the number
+//! The keys are etcd's, so members of etcd and of Forebay can start a cluster together. The operator writes the number
 //! of members to `/_etcd/registry/TOKEN/_config/size`. The first that register under `…/members/` form the cluster.
 
 use std::{
@@ -120,7 +120,7 @@ impl DiscoveryService {
         let mut reported = None;
         loop {
             let (size, members) = (self.size(&client).await?, self.registrations(&client).await?);
-            let members = founders(members, size, own)?;
+            let members = first_members(members, size, own)?;
             if !members.contains(own) {
                 let (key, value) = (own.key.clone().into(), own.value().into());
                 let put = async |channel, put| stubs::kv(channel).put(put).await;
@@ -176,7 +176,7 @@ fn warn_unreachable(error: &dyn std::fmt::Display) {
 }
 
 /// Returns the first `size` registrations. Fails if `own` cannot become one of them.
-fn founders(mut members: Vec<Registration>, size: usize, own: &Registration) -> anyhow::Result<Vec<Registration>> {
+fn first_members(mut members: Vec<Registration>, size: usize, own: &Registration) -> anyhow::Result<Vec<Registration>> {
     members.truncate(size);
     ensure!(
         members.len() < size || members.contains(own),

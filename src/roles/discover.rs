@@ -22,7 +22,7 @@ pub(super) async fn cluster(config: &ServerConfig, member: &mut Config) -> anyho
     if let Some(service) = &config.discovery_service {
         ensure!(
             member.initial_state == InitialState::New,
-            "a discovery service only founds new clusters: to join one, replace --discovery-endpoints and \
+            "a discovery service only starts new clusters: to join one, replace --discovery-endpoints and \
              --discovery-token by the --initial-cluster that `forebay ctl member add` prints"
         );
         member.initial_cluster = service.join(&member.name, &member.advertise_peer_urls).await?;

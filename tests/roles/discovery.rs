@@ -1,4 +1,4 @@
-//! Tests members that found a cluster through a discovery service.
+//! Tests members that start a new cluster through a discovery service.
 
 use std::path::Path;
 
@@ -93,7 +93,7 @@ async fn a_service_with_tls_and_auth_is_used_and_mistakes_are_named() {
     ctl(&format!("put {SIZE_KEY} 0"));
     assert_refused(&as_root, "size key is bad");
     ctl(&format!("put {SIZE_KEY} 1"));
-    assert_refused(&format!("{as_root} --initial-cluster-state=existing"), "only founds new clusters");
+    assert_refused(&format!("{as_root} --initial-cluster-state=existing"), "only starts new clusters");
     spawn(dir, "only", &as_root).ready();
     let printed = forebay(dir, &format!("up --print-config {as_root}")).unwrap();
     assert!(printed.contains("discovery-user: root") && !printed.contains("secret"), "{printed}");

@@ -22,7 +22,7 @@ tests! {
     Light a_member_joins_an_etcd_3_7_cluster_leads_it_and_follows_again = joins(Release::V3_7);
     Light a_member_joins_an_etcd_3_5_cluster_leads_it_and_follows_again = joins(Release::V3_5);
     Light a_cluster_moves_from_etcd_to_forebay_and_back_member_by_member;
-    Light members_and_an_etcd_found_a_cluster_through_a_discovery_service;
+    Light members_and_an_etcd_start_a_cluster_through_a_discovery_service;
     Light a_member_that_lags_far_behind_gets_a_snapshot;
     Light a_learner_is_promoted_and_a_removed_member_ends_by_itself;
     Light clients_of_each_release_avoid_a_learner_among_their_endpoints;
@@ -34,7 +34,7 @@ tests! {
 const ETCD_3_4: TargetKind = TargetKind::Etcd(Release::V3_4);
 const ETCD_3_7: TargetKind = TargetKind::Etcd(Release::V3_7);
 
-async fn members_and_an_etcd_found_a_cluster_through_a_discovery_service() -> anyhow::Result<()> {
+async fn members_and_an_etcd_start_a_cluster_through_a_discovery_service() -> anyhow::Result<()> {
     require(&[TargetKind::Server, ETCD_3_7])?;
     let service = Cluster::start(&[ETCD_3_7], &[]).await?;
     service.put(0, "/_etcd/registry/blue/_config/size", "3").await?;
