@@ -22,7 +22,10 @@ use forebay_proto::{
 use forebay_storage::identity;
 use tokio::{sync::oneshot, task::LocalSet};
 
-use crate::{ctl, flags::url::Url};
+use crate::{
+    ctl,
+    flags::url::{Url, named_urls},
+};
 
 /// The pause between two reads of the registrations.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -62,7 +65,7 @@ impl Registration {
     }
 
     fn value(&self) -> String {
-        self.peer_urls.iter().map(|url| format!("{}={url}", self.name)).collect::<Vec<_>>().join(",")
+        named_urls(&self.name, &self.peer_urls)
     }
 }
 

@@ -192,6 +192,11 @@ impl fmt::Display for Scheme {
     }
 }
 
+/// Returns one member in the syntax of `--initial-cluster`.
+pub fn named_urls(name: &str, urls: &[impl fmt::Display]) -> String {
+    urls.iter().map(|url| format!("{name}={url}")).collect::<Vec<_>>().join(",")
+}
+
 /// Splits a URL into its scheme and the rest after the colon. The scheme is empty if there is none.
 fn split_scheme(url: &str) -> Result<(&str, &str), String> {
     for (at, c) in url.char_indices() {

@@ -7,6 +7,7 @@ use forebay_server::{Config, InitialState};
 use crate::flags::{
     gateway::GatewayConfig,
     server_config::{self, ServerConfig},
+    url::named_urls,
 };
 
 /// Fills in the initial cluster of `member`, if discovery is configured. A member with a WAL already knows its cluster.
@@ -38,8 +39,7 @@ pub(super) async fn cluster(config: &ServerConfig, member: &mut Config) -> anyho
 
 /// Returns members in the syntax of `--initial-cluster`.
 fn as_flag(members: &[(String, Vec<String>)]) -> String {
-    let items = members.iter().flat_map(|(name, urls)| urls.iter().map(move |url| format!("{name}={url}")));
-    items.collect::<Vec<_>>().join(",")
+    members.iter().map(|(name, urls)| named_urls(name, urls)).collect::<Vec<_>>().join(",")
 }
 
 /// Runs DNS discovery for the gateway's endpoints, if it is configured.

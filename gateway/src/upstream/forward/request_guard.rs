@@ -1,9 +1,8 @@
 //! Refuses requests that make an etcd member panic, and rewrites those that it misreads.
 //!
-//! If a member of ours or a later etcd release refuses the request, the client gets that error. A single such request
-//! ends a member. Any client with the permission can send it, and any client at all while auth is disabled. If the
-//! request was already proposed, it ends every member, again at every start. `conformance::malformed` finds such
-//! requests.
+//! A single request can end a member. Any client with the permission can send it, and any client at all while auth is
+//! disabled. If the request was already proposed, it ends every member, again at every start. If a member of ours or a
+//! later etcd release refuses it, the client gets that error. `conformance::malformed` finds such requests.
 
 use bytes::Bytes;
 use forebay_edge::{Body, grpc};

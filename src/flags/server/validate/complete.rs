@@ -6,7 +6,7 @@ use crate::{
         Notice,
         go::Duration,
         server::settings::{self, ServerSettings},
-        url::Url,
+        url::{Url, named_urls},
     },
     logging::Level,
 };
@@ -100,7 +100,6 @@ fn rename_default_cluster(input: &mut SourcedSettings) {
     let s = &mut input.settings;
     if s.name != settings::DEFAULT_NAME && s.initial_cluster == settings::DEFAULT_INITIAL_CLUSTER {
         let name = if s.name.is_empty() { settings::DEFAULT_NAME } else { &s.name };
-        let pairs: Vec<String> = s.initial_advertise_peer_urls.iter().map(|url| format!("{name}={url}")).collect();
-        s.initial_cluster = pairs.join(",");
+        s.initial_cluster = named_urls(name, &s.initial_advertise_peer_urls);
     }
 }
