@@ -25,16 +25,14 @@ pub(super) async fn wait_for_mirror(state: &MirrorState, call: Box<Call>) -> Box
     if serving.reached.revision() >= compaction.revision {
         return call;
     }
-    let (identity, left) = (CallerIdentity::of(call.request.headers()), call.deadline.map(|at| at - Instant::now()));
-    let reaching = async {
-        // The upstream refuses a future revision, so nothing is gained by waiting for it.
-        let no_checks = ReadCheck::default();
-        let current = time::timeout(QUORUM_READ_MAX, state.quorum_reads.authorize(&identity, false, &no_checks)).await;
-        if matches!(current, Ok(Ok(current)) if current >= compaction.revision) {
-            state.progress_wanted.notify_one();
-            serving.reached.wait(compaction.revision).await;
-        }
-    };
-    let _ = time::timeout(left.map_or(DELAY_MAX, |left| DELAY_MAX.min(left / 2)), reaching).await;
+    let began = Instant::now();
+    let delay_max = call.deadline.map_or(DELAY_MAX, |deadline| DELAY_MAX.min((deadline - began) / 2));
+    let (identity, no_checks) = (CallerIdentity::of(call.request.headers()), ReadCheck::default());
+    let current = state.quorum_reads.authorize(&identity, false, &no_checks);
+    let current = time::timeout(QUORUM_READ_MAX.min(delay_max), current).await;
+    // The upstream refuses a future revision, so nothing is gained by waiting for it.
+    if matches!(current, Ok(Ok(current)) if current >= compaction.revision) {
+        state.reach(&serving, compaction.revision, delay_max.saturating_sub(began.elapsed())).await;
+    }
     call
 }

@@ -202,12 +202,7 @@ pub(super) async fn wait_until_fresh(
         }
         Err(_) => return Err(NotServable::Pass(MirrorOutcome::Unconfirmed)),
     };
-    if serving.reached.revision() < revision {
-        state.progress_wanted.notify_one();
-        let reached = time::timeout(LAG_MAX, serving.reached.wait(revision)).await;
-        reached.map_err(|_| NotServable::Pass(MirrorOutcome::Lagging))?;
-    }
-    Ok(())
+    state.reach(serving, revision, LAG_MAX).await.then_some(()).ok_or(NotServable::Pass(MirrorOutcome::Lagging))
 }
 
 fn header(state: &MirrorState) -> ResponseHeader {

@@ -16,7 +16,7 @@ use forebay_keyspace::{
 use parking_lot::Mutex;
 use tokio::{
     sync::{Notify, Semaphore, watch},
-    time::Instant,
+    time::{self, Instant},
 };
 
 use super::{
@@ -211,6 +211,16 @@ impl MirrorState {
     /// Ends the streams that the mirror serves. Their clients resume them.
     pub(super) fn end_streams(&self) {
         self.stream_generation.send_modify(|count| *count += 1);
+    }
+
+    /// Returns whether the mirror reaches a revision of the upstream in time. The upstream is asked for progress,
+    /// because the revision may have changed only keys that are not mirrored.
+    pub(super) async fn reach(&self, serving: &ServingMirror, revision: i64, wait_max: Duration) -> bool {
+        if serving.reached.revision() >= revision {
+            return true;
+        }
+        self.progress_wanted.notify_one();
+        time::timeout(wait_max, serving.reached.wait(revision)).await.is_ok()
     }
 
     /// Resolves when a stream that `serving` begins to serve now must end.

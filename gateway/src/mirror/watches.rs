@@ -155,11 +155,7 @@ impl WatchSource for MirroredWatch {
             if !state.may_be_user(&identity) {
                 let _ = state.quorum_reads.authorize(&identity, true, &ReadCheck::default()).await;
             }
-            let revision = state.rollback_detector.revision();
-            if serving.reached.revision() < revision {
-                state.progress_wanted.notify_one();
-            }
-            time::timeout(LAG_MAX, serving.reached.wait(revision)).await.is_ok()
+            state.reach(&serving, state.rollback_detector.revision(), LAG_MAX).await
         };
         Some(caught_up.boxed())
     }
