@@ -87,6 +87,15 @@ pub(super) struct Endpoint {
 }
 
 impl Endpoint {
+    pub(super) fn has_metric(&self, name: &str) -> bool {
+        self.page.as_ref().is_some_and(|page| page.sum(name).is_some())
+    }
+
+    /// Returns true for `forebay server` and `forebay up`.
+    pub(super) fn is_forebay_member(&self) -> bool {
+        self.has_metric("forebay_server_leases")
+    }
+
     /// Says why the doctor cannot use the JSON API, if that is so by configuration. No password helps then.
     pub(super) fn why_without_json(&self) -> Option<&'static str> {
         match self.refused.as_deref()? {

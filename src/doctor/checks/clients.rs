@@ -68,8 +68,7 @@ pub(super) fn quotas(facts: &Facts) -> Option<Finding> {
 
 /// Returns true for `forebay server`, which has no operator API.
 fn is_member_alone(endpoint: &Endpoint) -> bool {
-    let has = |name: &str| endpoint.page.as_ref().and_then(|page| page.sum(name)).is_some();
-    has("forebay_server_leases") && !has("forebay_admission_seats")
+    endpoint.is_forebay_member() && !endpoint.has_metric("forebay_admission_seats")
 }
 
 fn uncounted_quota(facts: &Facts) -> Option<Finding> {

@@ -7,7 +7,7 @@ use forebay_server::{membership::releases, version::Version};
 use super::{Finding, all, ctl, fail, pass, skip, skip_without_metrics, statuses, warn};
 use crate::doctor::{
     command::{on_host, shell},
-    facts::{Endpoint, Facts, Member, PEER_PORT, host},
+    facts::{Endpoint, Facts, Member, PEER_PORT, Status, host},
     target::UNRESOLVED,
 };
 
@@ -290,10 +290,18 @@ pub(super) fn elections(facts: &Facts) -> Finding {
     }
 }
 
+/// Returns the members' releases, each once. A Forebay member reports the same patch release for ever, so it matches
+/// any etcd of its minor release.
+fn distinct_releases(facts: &Facts) -> Vec<&str> {
+    let (ours, etcds): (Vec<_>, Vec<_>) = statuses(facts).partition(|(endpoint, _)| endpoint.is_forebay_member());
+    let minor = |status: &Status| Version::parse(&status.version).map(Version::minor);
+    let unmatched = ours.iter().filter(|(_, ours)| etcds.iter().all(|(_, etcd)| minor(etcd) != minor(ours)));
+    let releases: BTreeSet<&str> = etcds.iter().chain(unmatched).map(|(_, status)| status.version.as_str()).collect();
+    releases.into_iter().collect()
+}
+
 pub(super) fn versions(facts: &Facts) -> Finding {
-    let mut found: Vec<&str> = statuses(facts).map(|(_, status)| status.version.as_str()).collect();
-    found.sort_unstable();
-    found.dedup();
+    let found = distinct_releases(facts);
     let evidence = found.join(", ");
     let parsed = || found.iter().filter_map(|version| Some((version, Version::parse(version)?)));
     for (version, release) in parsed() {

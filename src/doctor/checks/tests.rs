@@ -602,6 +602,22 @@ fn old_and_mixed_versions_are_found() {
 }
 
 #[test]
+fn forebay_members_match_any_patch_release_of_their_minor_release() {
+    let beside = |etcd: &'static str| {
+        move |facts: &mut Facts| {
+            status(facts).version = etcd.to_owned();
+            for endpoint in &mut facts.endpoints {
+                let is_forebay = endpoint.status.as_ref().is_some_and(|status| status.version != etcd);
+                endpoint.page = Some(MetricsPage::parse(if is_forebay { "forebay_server_leases 0" } else { "" }));
+            }
+        }
+    };
+    assert_eq!(verdict("versions", beside("3.7.5")), CheckStatus::Pass);
+    assert_eq!(verdict("versions", beside("3.6.18")), CheckStatus::Warn);
+    assert_eq!(verdict("versions", |facts| status(facts).version = "3.7.5".to_owned()), CheckStatus::Warn);
+}
+
+#[test]
 fn logs_backups_and_policies_are_judged() {
     let log = |log: LogSummary| move |facts: &mut Facts| facts.log = Some(log);
     assert_eq!(verdict("log", log(LogSummary { lines: 5, ..LogSummary::default() })), CheckStatus::Pass);
