@@ -23,6 +23,8 @@ use super::{
 };
 use crate::{console, doctor::live::LiveDoctor, flags::url::Url, openapi};
 
+const PEER_FLAGS: &str = "--listen-peer-urls and --initial-advertise-peer-urls";
+
 /// The services of a port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum PortProtocols {
@@ -34,6 +36,17 @@ enum PortProtocols {
     Http,
     /// Only metrics and health.
     Metrics,
+}
+
+impl PortProtocols {
+    /// The flags that choose such a port.
+    fn flags(self) -> &'static str {
+        match self {
+            Self::Both | Self::Grpc => "--listen-client-urls and --advertise-client-urls (grpc-proxy: --listen-addr)",
+            Self::Http => "--listen-client-http-urls",
+            Self::Metrics => "--listen-metrics-urls (grpc-proxy: --metrics-addr)",
+        }
+    }
 }
 
 /// Ports that are bound but not served yet.
@@ -64,7 +77,7 @@ impl BoundPorts {
         raise_open_files();
         let mut bound = Vec::new();
         for (urls, serves) in by_address(in_binding_order(all)) {
-            let listener = bind(urls[0], shares_ports).await?;
+            let listener = bind(urls[0], serves.flags(), shares_ports).await?;
             let as_bound = |url: &Url| match listener.tcp_address() {
                 Some(address) => url.with_address(&address.ip().to_string(), address.port()),
                 None => url.clone(),
@@ -103,7 +116,7 @@ pub(super) async fn peers(urls: &[Url], tls: PeerTls, shares_ports: bool) -> any
     let mut ports = Vec::new();
     for (url, ()) in in_binding_order(urls.iter().map(|url| (url, ()))) {
         let tls = tls.acceptor.clone().filter(|_| url.is_tls());
-        ports.push(Port::new(bind(url, shares_ports).await?, tls));
+        ports.push(Port::new(bind(url, PEER_FLAGS, shares_ports).await?, tls));
     }
     Ok(PeerPorts { ports, connector: tls.connector, ..PeerPorts::default() })
 }

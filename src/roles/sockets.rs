@@ -33,7 +33,8 @@ pub(super) async fn bind_tcp(url: &Url) -> anyhow::Result<TcpListener> {
     listen(host, port, false).await.with_context(|| format!("cannot listen on {host}:{port}"))
 }
 
-pub(super) async fn bind(url: &Url, shares_port: bool) -> anyhow::Result<Listener> {
+/// Binds a URL. If its port is in use, the error names `flags` as the way to choose another one.
+pub(super) async fn bind(url: &Url, flags: &str, shares_port: bool) -> anyhow::Result<Listener> {
     let (host, port) = match url.address() {
         Address::Tcp { host, port } => (host, port),
         Address::Unix(path) => {
@@ -43,9 +44,7 @@ pub(super) async fn bind(url: &Url, shares_port: bool) -> anyhow::Result<Listene
     match listen(host, *port, shares_port).await {
         Ok(listener) => Ok(listener.into()),
         Err(error) if error.kind() == io::ErrorKind::AddrInUse => anyhow::bail!(
-            "port {port} of {url} is in use: another process listens there; stop it, or listen elsewhere with \
-             --listen-client-urls and --advertise-client-urls, or --listen-peer-urls and \
-             --initial-advertise-peer-urls"
+            "port {port} of {url} is in use: another process listens there; stop it, or listen elsewhere with {flags}"
         ),
         Err(error) => Err(error).with_context(|| format!("cannot listen on {url}")),
     }

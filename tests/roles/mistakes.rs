@@ -32,6 +32,22 @@ fn cluster(dir: &Path, flags: &[String]) -> (Vec<Role>, [u16; 3]) {
 }
 
 #[test]
+fn a_port_in_use_is_reported_with_the_flag_that_moves_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let (taken, free) = (taken.local_addr().unwrap(), "127.0.0.1:0");
+    let server = format!("server --listen-client-urls=http://{free} --advertise-client-urls=http://{free}");
+    for (words, flag) in [
+        (format!("{server} --listen-peer-urls=http://{taken}"), "with --listen-peer-urls"),
+        (format!("{server} --listen-peer-urls=http://{free} --listen-metrics-urls=http://{taken}"), "-metrics-urls"),
+        (format!("grpc-proxy start --endpoints=127.0.0.1:{} --listen-addr={taken}", free_port()), "--listen-addr"),
+    ] {
+        let refusal = forebay(dir.path(), &words).unwrap_err();
+        assert!(refusal.contains("is in use") && refusal.contains(flag), "{words}: {refusal}");
+    }
+}
+
+#[test]
 fn wrong_ports_and_directories_are_named_and_a_member_heals_through_a_gateway() {
     let dir = tempfile::tempdir().unwrap();
     let run = |words: &str| forebay(dir.path(), words);
