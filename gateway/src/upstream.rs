@@ -101,6 +101,12 @@ impl Upstream {
         pool.endpoints.load().iter().any(|endpoint| endpoint.liveness.was_lost_within(period))
     }
 
+    /// Returns true if writes wait, and no member has completed one for too long.
+    pub(crate) fn are_writes_stalled(&self) -> bool {
+        let Upstream::Remote(Pool(pool)) = self else { return false };
+        pool.write_silence.elapsed() >= health::write_silence::WRITE_SILENCE_MAX + 2 * self.round_trip()
+    }
+
     /// Returns true if no member has a leader, or if one was lost, has halted or has come back within this time.
     pub(crate) fn was_disrupted_within(&self, period: Duration) -> bool {
         let Upstream::Remote(Pool(pool)) = self else { return false };

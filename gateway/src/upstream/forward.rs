@@ -146,13 +146,17 @@ impl Pool {
             } else {
                 let ConnectionSlot { connection, permit } = slot;
                 let is_write = method.rpc.is_one_proposal();
-                if is_write && stall_check::record_write(&connection.endpoint) {
-                    stall_check::begin(&connection.endpoint, &pool.endpoints.load());
+                if is_write {
+                    pool.write_silence.record_write();
+                    if stall_check::record_write(&connection.endpoint) {
+                        stall_check::begin(&connection.endpoint, &pool.endpoints.load());
+                    }
                 }
                 match exchange(&connection, permit, method, &head, call.deadline, upload).await {
                     Ok(response) => {
                         if is_write {
-                            connection.endpoint.liveness.record_write_response();
+                            pool.write_silence.end();
+                            connection.endpoint.liveness.write_silence.end();
                         }
                         connection.served();
                         return Ok(response);

@@ -3,7 +3,7 @@
 //! - `probe` asks the endpoint every few seconds. `cluster_check` detects endpoints of another cluster.
 //! - `leader_check` detects unusable members between probes, and `liveness` records them. `stream_watchdog` ends the
 //!   streams at those members.
-//! - `stall_check` detects a member that answers all of these, but completes no write.
+//! - `stall_check` detects a member that answers all of these, but completes no write. `write_silence` measures that.
 //! - `hidden_members` detects an endpoint that leads to several members.
 //! - `state_log` limits the log lines about all this.
 
@@ -16,6 +16,7 @@ pub(super) mod round_trip;
 pub(super) mod stall_check;
 pub(super) mod state_log;
 pub(super) mod stream_watchdog;
+pub(super) mod write_silence;
 
 use std::sync::Arc;
 

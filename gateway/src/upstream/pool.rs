@@ -25,6 +25,7 @@ use super::{
     forward::{
         hedging::REPEATED_MAX, removal::LeaderTransfer, retry_budget::RetryBudget, unread_responses::UnreadResponses,
     },
+    health::write_silence::WriteSilence,
 };
 use crate::{gateway_id::GatewayId, metrics::Metrics};
 
@@ -51,6 +52,7 @@ pub(super) struct PoolState {
     /// See [`REPEATED_MAX`].
     pub(super) repeated_reads: Semaphore,
     pub(super) leader_transfer: LeaderTransfer,
+    pub(super) write_silence: WriteSilence,
     pub(super) metrics: Metrics,
     pub(super) hold: Duration,
     pub(super) message_bytes_max: usize,
@@ -100,6 +102,7 @@ impl Pool {
             retry_budget: RetryBudget::default(),
             repeated_reads: Semaphore::new(REPEATED_MAX),
             leader_transfer: LeaderTransfer::default(),
+            write_silence: WriteSilence::default(),
             metrics,
             hold,
             message_bytes_max,

@@ -405,7 +405,7 @@ async fn calls_that_get_no_seat_because_of_an_outage_may_be_retried() {
     let setup = Setup::new(1).await;
     let api = setup.gateway.api();
     let statuses_of_burst = async || {
-        let puts = (0..1000).map(|_| call(&api, request(PUT, "p")));
+        let puts = (0..4000).map(|_| call(&api, request(PUT, "p")));
         join_all(puts).await.iter().map(|put| put.status()).collect::<BTreeSet<_>>()
     };
     let [done, never_left, refused] = [(0, ""), (UNAVAILABLE, NEVER_LEFT), (8, "etcdserver: too many requests")]
@@ -416,7 +416,7 @@ async fn calls_that_get_no_seat_because_of_an_outage_may_be_retried() {
 
     setup.fakes[0].set_up(true);
     setup.all_connected().await;
-    (0..3000).for_each(|_| _ = setup.fakes[0].then(FakeAction::Slow(Duration::from_secs(3), "done")));
+    (0..12_000).for_each(|_| _ = setup.fakes[0].then(FakeAction::Slow(Duration::from_millis(400), "done")));
     assert_eq!(statuses_of_burst().await, [done.clone(), never_left.clone()].into(), "while it recovers");
 
     sleep(Duration::from_secs(15)).await;
@@ -425,6 +425,42 @@ async fn calls_that_get_no_seat_because_of_an_outage_may_be_retried() {
     setup.fakes[0].set_status(|status| status.leader = 0);
     sleep(Duration::from_secs(60)).await;
     assert_eq!(statuses_of_burst().await, [done, never_left].into(), "while it has no leader");
+}
+
+#[tokio::test(start_paused = true)]
+async fn writes_that_get_no_seat_while_the_only_member_is_stalled_may_be_retried() {
+    let setup = Setup::new(1).await;
+    let api = setup.gateway.api();
+    // Sends 2,000 calls a second for two seconds.
+    let codes = async |path: &'static str, latency: Duration| {
+        setup.fakes[0].forget();
+        (0..4000).for_each(|_| _ = setup.fakes[0].then(FakeAction::Slow(latency, "done")));
+        let send = async |number: u64| {
+            sleep(Duration::from_millis(number / 2)).await;
+            call(&api, request(path, "")).await.status().0
+        };
+        join_all((0..4000).map(send)).await.into_iter().collect::<BTreeSet<_>>()
+    };
+    let (stalled, slow) = (Duration::from_secs(6), Duration::from_millis(400));
+    assert_eq!(codes(PUT, slow).await, [0, 8].into(), "a slow member is overloaded");
+    assert_eq!(codes(PUT, stalled).await, [0, UNAVAILABLE].into());
+    assert_eq!(codes(PUT, slow).await, [0, UNAVAILABLE].into(), "while it recovers");
+    assert_eq!(codes(RANGE, stalled).await, [0, 8].into(), "reads may be the cause");
+    sleep(Duration::from_secs(15)).await;
+    assert_eq!(codes(PUT, slow).await, [0, 8].into(), "later, it is overload");
+}
+
+#[tokio::test(start_paused = true)]
+async fn b45_a_member_catches_up_before_it_lists_the_leases() {
+    const LEASES: &str = "/etcdserverpb.Lease/LeaseLeases";
+    let setup = Setup::new(2).await;
+    setup.fakes.iter().for_each(|fake| _ = fake.then(FakeAction::Slow(Duration::from_millis(20), "")));
+    let began = Instant::now();
+    assert_eq!(call(&setup.gateway.api(), request(LEASES, "")).await.status().0, 0);
+    assert!(began.elapsed() >= Duration::from_millis(20));
+    let paths = |fake: &FakeMember| fake.received().into_iter().map(|call| call.path).collect::<Vec<_>>();
+    assert_eq!(setup.fakes.iter().map(paths).max().unwrap(), [RANGE, LEASES]);
+    assert_eq!(setup.calls_received(), 2);
 }
 
 #[tokio::test(start_paused = true)]

@@ -144,6 +144,11 @@ impl PoolState {
         ConnectionSlot { connection, permit }: ConnectionSlot,
     ) -> HedgedReadResult {
         let endpoint = &connection.endpoint;
+        if read.method.rpc == Rpc::LeaseLeases {
+            // A member lists the leases that it has applied, and its revision does not show that it lacks a grant or a
+            // revocation. A linearizable read makes it catch up. Without a quorum, it lists what it has.
+            stall_check::read(endpoint).boxed().await;
+        }
         let broken = |end| (end, Arc::clone(endpoint));
         let mut upload = Upload::new(read.method, Body::full(read.message.clone()), self.message_bytes_max);
         upload.prime().await.map_err(|failure| broken(ExchangeError::Ended(failure)))?;

@@ -12,7 +12,7 @@ use std::{
 
 use tokio::{sync::watch, time::Instant};
 
-use super::{EndpointHealth, EndpointRank};
+use super::{EndpointHealth, EndpointRank, write_silence::WriteSilence};
 
 /// How long a member's confirmation that it has a leader stays valid.
 pub(crate) const LEADER_VALID_FOR: Duration = Duration::from_millis(100);
@@ -43,8 +43,6 @@ pub(crate) struct MemberLiveness {
     /// Time at which the member had left a leader check unanswered for too long, in the same form. Any response resets
     /// it to 0.
     silent_since_ms: AtomicU64,
-    /// Time of the first write that was sent after the last response to a write, in the same form; 0 if there is none.
-    unanswered_write_ms: AtomicU64,
     /// Time at which the member last lost or regained its connections, in the same form.
     lost_ms: AtomicU64,
     /// Time at which the member last stalled or reported the loss of its leader, in the same form.
@@ -59,6 +57,7 @@ pub(crate) struct MemberLiveness {
     is_leaderless: AtomicBool,
     /// Set while a leader check is under way.
     is_checking: AtomicBool,
+    pub(crate) write_silence: WriteSilence,
     answered: watch::Sender<LeaderReport>,
     /// Notified when another member is more useful.
     left: watch::Sender<()>,
@@ -74,7 +73,6 @@ impl Default for MemberLiveness {
             leader_confirmed_ms: AtomicU64::new(0),
             avoided_until_ms: AtomicU64::new(0),
             silent_since_ms: AtomicU64::new(0),
-            unanswered_write_ms: AtomicU64::new(0),
             lost_ms: AtomicU64::new(0),
             halted_ms: AtomicU64::new(0),
             is_checking_stall: AtomicBool::new(false),
@@ -82,6 +80,7 @@ impl Default for MemberLiveness {
             is_lost: AtomicBool::new(false),
             is_leaderless: AtomicBool::new(false),
             is_checking: AtomicBool::new(false),
+            write_silence: WriteSilence::default(),
             answered: watch::Sender::new(LeaderReport::Unknown),
             left: watch::Sender::new(()),
             client_streams: watch::Sender::new(()),
@@ -103,17 +102,6 @@ impl MemberLiveness {
         Duration::from_millis(self.now_ms().saturating_sub(self.last_response_ms.load(Ordering::Relaxed)))
     }
 
-    /// Records that a write is sent. Returns how long writes have been waiting without any response.
-    pub(crate) fn record_write(&self) -> Duration {
-        let now = self.now_ms();
-        let earlier = self.unanswered_write_ms.compare_exchange(0, now, Ordering::Relaxed, Ordering::Relaxed);
-        Duration::from_millis(earlier.err().map_or(0, |since| now.saturating_sub(since)))
-    }
-
-    pub(crate) fn record_write_response(&self) {
-        self.unanswered_write_ms.store(0, Ordering::Relaxed);
-    }
-
     /// Records the start of a stall check. Returns false if one is already under way.
     pub(crate) fn begin_stall_check(&self) -> bool {
         !self.is_checking_stall.swap(true, Ordering::Relaxed)
@@ -128,7 +116,7 @@ impl MemberLiveness {
     pub(crate) fn end_stall_check(&self) {
         self.is_stalled.store(false, Ordering::Relaxed);
         // The writes may be unanswered only because their clients have gone.
-        self.record_write_response();
+        self.write_silence.end();
         self.is_checking_stall.store(false, Ordering::Relaxed);
     }
 

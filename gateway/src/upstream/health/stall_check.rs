@@ -9,7 +9,7 @@ use forebay_edge::{Body, grpc};
 use forebay_proto::{etcdserverpb::RangeRequest, methods::RANGE};
 use futures::{StreamExt as _, stream::FuturesUnordered};
 
-use super::{EndpointRank, liveness::LeaderReport};
+use super::{EndpointRank, liveness::LeaderReport, write_silence::WRITE_SILENCE_MAX};
 use crate::{
     clock::upstream_timeout,
     own_calls::identity::denial,
@@ -20,14 +20,12 @@ use crate::{
     },
 };
 
-/// How long a near member may leave all its writes unanswered before it is checked.
-const WRITE_SILENCE_MAX: Duration = Duration::from_millis(500);
 /// How long a near member may take for the read.
 const READ_MAX: Duration = Duration::from_secs(1);
 
 /// Records that a write is sent to a member. Returns true if earlier ones are overdue.
 pub(crate) fn record_write(endpoint: &Endpoint) -> bool {
-    endpoint.liveness.record_write() > endpoint.round_trip.extend(WRITE_SILENCE_MAX)
+    endpoint.liveness.write_silence.record_write() > endpoint.round_trip.extend(WRITE_SILENCE_MAX)
 }
 
 /// Checks a member in the background until it works again, unless that is under way.
@@ -56,7 +54,7 @@ async fn other_reads(endpoint: &Endpoint, all: &[Arc<Endpoint>]) -> bool {
 
 /// Sends a linearizable read. Returns whether the member got as far as reading, or `None` if there is no result in
 /// time. The read needs no user, because etcd checks that only after the wait.
-async fn read(endpoint: &Arc<Endpoint>) -> Option<bool> {
+pub(crate) async fn read(endpoint: &Arc<Endpoint>) -> Option<bool> {
     let range = RangeRequest { key: "\0".into(), keys_only: true, ..Default::default() };
     let call = call_requiring_a_leader(RANGE, Body::full(grpc::encode(&range)));
     let has_read = async {

@@ -1,0 +1,50 @@
+//! Measures how long writes have waited without a response to any of them.
+
+use std::{
+    sync::atomic::{AtomicU64, Ordering},
+    time::Duration,
+};
+
+use tokio::time::Instant;
+
+/// How long a near member may leave all its writes unanswered.
+pub(crate) const WRITE_SILENCE_MAX: Duration = Duration::from_millis(500);
+
+/// The silence of one member, or of a whole cluster. A write whose client has gone counts until the next response.
+#[derive(Debug)]
+pub(crate) struct WriteSilence {
+    created_at: Instant,
+    /// Time of the first write that was sent after the last response, by `now_ms`; 0 if there is none.
+    since_ms: AtomicU64,
+}
+
+impl Default for WriteSilence {
+    fn default() -> WriteSilence {
+        WriteSilence { created_at: Instant::now(), since_ms: AtomicU64::new(0) }
+    }
+}
+
+impl WriteSilence {
+    /// Records that a write is sent. Returns how long earlier ones have waited.
+    pub(crate) fn record_write(&self) -> Duration {
+        let now = self.now_ms();
+        let earlier = self.since_ms.compare_exchange(0, now, Ordering::Relaxed, Ordering::Relaxed);
+        Duration::from_millis(earlier.err().map_or(0, |since| now.saturating_sub(since)))
+    }
+
+    pub(crate) fn end(&self) {
+        self.since_ms.store(0, Ordering::Relaxed);
+    }
+
+    /// Returns zero if no write waits.
+    pub(crate) fn elapsed(&self) -> Duration {
+        match self.since_ms.load(Ordering::Relaxed) {
+            0 => Duration::ZERO,
+            since => Duration::from_millis(self.now_ms().saturating_sub(since)),
+        }
+    }
+
+    fn now_ms(&self) -> u64 {
+        self.created_at.elapsed().as_millis() as u64 + 1
+    }
+}
