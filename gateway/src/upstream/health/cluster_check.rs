@@ -79,8 +79,9 @@ impl ClusterCheck {
 
     /// Returns whether an endpoint is known to belong to another cluster.
     pub(crate) fn is_foreign(&self, endpoint: usize) -> bool {
-        let reported = self.reported[endpoint].load(Ordering::Relaxed);
-        reported != 0 && reported != self.ours.load(Ordering::Relaxed)
+        let (reported, ours) = (self.reported[endpoint].load(Ordering::Relaxed), self.ours.load(Ordering::Relaxed));
+        // The first ID is stored a moment before the first decision.
+        reported != 0 && ours != 0 && reported != ours
     }
 
     /// Takes the vote from an endpoint that has left the list.
