@@ -137,6 +137,8 @@ pub enum CreateDecision {
     Serve,
     /// The hub's history does not contain the range, so [`WatchSource::catch_up`] delivers all events.
     Feed,
+    /// The watcher continues a history that no longer exists, so it is created and then ends as compacted.
+    Compacted,
     /// The watcher is created and cancelled in one message, with this reason.
     Refuse(String),
 }
@@ -402,6 +404,7 @@ fn create(stream: &mut WatchStream, request: &WatchCreateRequest, admission: Cre
     match admission {
         CreateDecision::Serve => stream.create(request),
         CreateDecision::Feed => stream.create_unmirrored(request),
+        CreateDecision::Compacted => stream.create_compacted(request),
         CreateDecision::Refuse(reason) => {
             stream.refuse(reason);
             None

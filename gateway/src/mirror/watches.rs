@@ -282,6 +282,13 @@ impl PendingWatcher {
     /// Decides how to serve a watcher that may be created. The upstream's revision is known by now. If the mirror lags,
     /// it delivers later events as soon as it has them.
     fn granted(&self) -> CreateDecision {
-        if self.serving.reader.ranges().covers(&self.range) { CreateDecision::Serve } else { CreateDecision::Feed }
+        if self.state.rollback_detector.is_lost(self.start_revision.saturating_sub(1)) {
+            // The client was away during a rollback. It would keep its wrong state, and miss the next events.
+            CreateDecision::Compacted
+        } else if self.serving.reader.ranges().covers(&self.range) {
+            CreateDecision::Serve
+        } else {
+            CreateDecision::Feed
+        }
     }
 }

@@ -6,9 +6,16 @@
 //!
 //! Terms are not compared. An isolated member may have reported a term in which there never was a leader.
 
+use std::time::Duration;
+
 use forebay_keyspace::watch::HeaderBase;
 use forebay_proto::etcdserverpb::ResponseHeader;
 use parking_lot::Mutex;
+use tokio::time::Instant;
+
+/// How long after a rollback clients may still return with a lost revision. gRPC waits two minutes at most between two
+/// attempts to connect.
+const RETURN_MAX: Duration = Duration::from_secs(300);
 
 /// How a response contradicts earlier ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -23,7 +30,11 @@ pub(crate) enum Rollback {
 
 /// Tracks the cluster and its highest revision, and checks every response against them.
 #[derive(Debug, Default)]
-pub(crate) struct RollbackDetector(Mutex<UpstreamPosition>);
+pub(crate) struct RollbackDetector {
+    position: Mutex<UpstreamPosition>,
+    /// The highest revision that was known before a rollback, and the time of the last rollback.
+    lost: Mutex<Option<(i64, Instant)>>,
+}
 
 /// The cluster, the first member seen, and the highest term and revision seen.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -46,7 +57,7 @@ impl RollbackDetector {
     /// Returns the current position. Take it before a quorum read begins, and pass it to
     /// [`RollbackDetector::check_quorum_header`] with the response.
     pub(crate) fn position(&self) -> UpstreamPosition {
-        *self.0.lock()
+        *self.position.lock()
     }
 
     /// Checks the header of the response to a quorum read. `before` is the position before the read began.
@@ -89,12 +100,12 @@ impl RollbackDetector {
 
     /// Notes a revision of the upstream's watch. Call this before clients can see the revision.
     pub(crate) fn watched(&self, revision: i64) {
-        let mut position = self.0.lock();
+        let mut position = self.position.lock();
         position.revision = position.revision.max(revision);
     }
 
     fn note(&self, header: &ResponseHeader) {
-        let mut position = self.0.lock();
+        let mut position = self.position.lock();
         if position.cluster_id == 0 {
             (position.cluster_id, position.member_id) = (header.cluster_id, header.member_id);
         }
@@ -104,8 +115,19 @@ impl RollbackDetector {
 
     /// Forgets everything that was learnt from the upstream.
     pub(crate) fn forget(&self) {
-        let mut position = self.0.lock();
+        let mut position = self.position.lock();
+        let lost = Some((position.revision.max(self.lost_revision()), Instant::now()));
+        *self.lost.lock() = lost;
         *position = UpstreamPosition { epoch: position.epoch + 1, ..UpstreamPosition::default() };
+    }
+
+    /// Returns true if the upstream had this revision before a recent rollback, and has not reached it again.
+    pub(crate) fn is_lost(&self, revision: i64) -> bool {
+        revision > self.revision() && revision <= self.lost_revision()
+    }
+
+    fn lost_revision(&self) -> i64 {
+        self.lost.lock().filter(|(_, at)| at.elapsed() < RETURN_MAX).map_or(0, |(revision, _)| revision)
     }
 
     /// Returns the header fields for responses from the mirror. They name the member that was seen first, so that

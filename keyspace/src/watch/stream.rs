@@ -176,6 +176,13 @@ impl WatchStream {
         self.join(request, false)
     }
 
+    /// Creates a watcher, and ends it as compacted at revision 1, which every history has.
+    pub fn create_compacted(&mut self, request: &WatchCreateRequest) -> Option<i64> {
+        let id = self.create(request)?;
+        self.end(self.ids[&id], 1);
+        Some(id)
+    }
+
     fn join(&mut self, request: &WatchCreateRequest, mirrored: bool) -> Option<i64> {
         self.note_purge();
         if self.is_over {

@@ -145,6 +145,26 @@ async fn b40_a_rollback_cancels_watchers_even_if_the_new_list_takes_long() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn b40_a_watcher_that_resumes_after_a_rollback_ends_as_compacted() {
+    let setup = Setup::new().await;
+    assert_eq!(revision(&setup.get("k").await), 3);
+    setup.etcd.restore(7);
+    assert_eq!(revision(&setup.get("k").await), 1);
+    setup.serving().await;
+    let is_canceled = async |start_revision: i64| {
+        let mut stream = setup.watch(None).await;
+        assert!(stream.create(all_from(start_revision)).await.created);
+        let next = tokio::time::timeout(Duration::from_secs(1), stream.next()).await;
+        next.is_ok_and(|next| next.canceled && next.compact_revision == 1)
+    };
+    for (start_revision, is_lost) in [(0, false), (2, false), (3, true), (4, true), (5, false)] {
+        assert_eq!(is_canceled(start_revision).await, is_lost, "from {start_revision}");
+    }
+    sleep(Duration::from_secs(300)).await;
+    assert!(!is_canceled(4).await, "later, it is a watch from a future revision");
+}
+
+#[tokio::test(start_paused = true)]
 async fn b40_a_rollback_below_a_watched_revision_is_detected() {
     let setup = Setup::new().await;
     let mut stream = setup.watch_all().await;
