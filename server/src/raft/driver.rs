@@ -30,6 +30,7 @@ use super::{
     mailbox::{Control, Inbox, SnapshotOutcome},
     node::{Node, Ready, StepError},
     reads::ReadIndexRounds,
+    snapshots::SNAPSHOT_POLL,
     transfers::SnapshotTransfers,
     uncommitted::UncommittedProposals,
 };
@@ -106,7 +107,7 @@ impl<S: StateMachine, T: Transport> Driver<S, T> {
             let missing = self.gathering.map_or(1, |(missing, _)| missing);
             self.shared.mailbox.take(&mut inbox, sleep_until, missing);
             if !self.run_once(&mut inbox)? {
-                return self.finish_needed_snapshot();
+                return self.finish_snapshot();
             }
         }
     }
@@ -137,7 +138,9 @@ impl<S: StateMachine, T: Transport> Driver<S, T> {
         }
         self.write_commit()?;
         let next_round_at = self.reads.next_round_at().filter(|_| self.can_start_read_round());
-        Ok(Some(next_round_at.map_or(self.next_tick, |at| at.min(self.next_tick))))
+        let is_saving = matches!(self.snapshot, SnapshotWork::Saving { .. });
+        let poll_at = is_saving.then(|| self.clock.now() + SNAPSHOT_POLL);
+        Ok(Some([next_round_at, poll_at].into_iter().flatten().fold(self.next_tick, Instant::min)))
     }
 
     /// Takes a turn with the current content of the mailbox.

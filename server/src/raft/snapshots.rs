@@ -19,6 +19,10 @@ use super::{
     thread::panic_text,
 };
 
+/// How often the driver checks whether a snapshot's file is saved. Its record in the log must follow at once: Gardener
+/// replaces a data directory whose newest snapshot has none.
+pub(super) const SNAPSHOT_POLL: Duration = Duration::from_millis(1);
+
 impl<S: StateMachine, T: Transport> Driver<S, T> {
     /// Does the next step of making a snapshot, without waiting.
     pub(super) fn snapshot_step(&mut self) -> Result<(), RaftError> {
@@ -76,14 +80,17 @@ impl<S: StateMachine, T: Transport> Driver<S, T> {
         Ok(())
     }
 
-    /// Waits until a snapshot that the state machine needs is saved. It gives up if the db file cannot be written.
-    pub(super) fn finish_needed_snapshot(&mut self) -> Result<(), RaftError> {
+    /// Waits until a snapshot is saved that already has a file, or that the state machine needs. It gives up if the
+    /// disk is stalled.
+    pub(super) fn finish_snapshot(&mut self) -> Result<(), RaftError> {
         let (needed_at, until) = (self.state_machine.snapshot_needed_at(), Instant::now() + Duration::from_secs(5));
-        while needed_at > 0
-            && (self.snapshot_index < needed_at || !matches!(self.snapshot, SnapshotWork::None))
-            && Instant::now() < until
-        {
-            thread::sleep(Duration::from_millis(1));
+        let is_unfinished = |driver: &Self| match driver.snapshot {
+            SnapshotWork::None => driver.snapshot_index < needed_at,
+            SnapshotWork::Flushing(_) => needed_at > 0,
+            SnapshotWork::Saving { .. } => true,
+        };
+        while is_unfinished(self) && Instant::now() < until {
+            thread::sleep(SNAPSHOT_POLL);
             self.snapshot_step()?;
         }
         Ok(())
