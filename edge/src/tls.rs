@@ -23,7 +23,7 @@ mod x509;
 
 use std::{io, path::PathBuf};
 
-use rustls::{AlertDescription, CertificateError, InvalidMessage};
+use rustls::{AlertDescription, CertificateError, InvalidMessage, PeerMisbehaved};
 
 pub use address_check::ReverseLookup;
 pub use certificates::warnings;
@@ -97,6 +97,10 @@ fn with_advice(error: io::Error) -> io::Error {
         Some(E::AlertReceived(AlertDescription::CertificateRequired)) => "the peer requires a client certificate",
         Some(E::AlertReceived(AlertDescription::CertificateExpired)) => "our certificate has expired; renew it",
         Some(E::InvalidMessage(InvalidMessage::InvalidContentType)) => "the peer does not speak TLS",
+        Some(E::PeerMisbehaved(PeerMisbehaved::ServerNameMustContainOneHostName)) => {
+            "the server name (SNI) that the client sent is no host name: it has a port, ends in a number, or has more \
+             than 63 characters between two dots"
+        }
         _ => return error,
     };
     io::Error::new(error.kind(), ExplainedError { error, advice })

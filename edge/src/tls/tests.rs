@@ -275,6 +275,25 @@ async fn a_client_gets_the_key_exchange_that_it_prefers_without_another_round_tr
 }
 
 #[tokio::test]
+async fn a_server_name_that_is_no_host_name_is_explained() {
+    let authority = Authority::new("ca");
+    let server = acceptor(ServerOptions::new(authority.sign("server", &CertificateSpec::server(&["localhost"]))));
+    let config = rustls::ClientConfig::builder_with_provider(rustls::crypto::aws_lc_rs::default_provider().into());
+    let config = config.with_safe_default_protocol_versions().unwrap();
+    let config = config.with_root_certificates(rustls::RootCertStore::empty());
+    let client = rustls::ClientConnection::new(config.with_no_client_auth().into(), "etcd-cp.x".try_into().unwrap());
+    let mut hello = Vec::new();
+    client.unwrap().write_tls(&mut hello).unwrap();
+    // The library sends no such name itself.
+    let name_at = hello.windows(9).position(|bytes| bytes == b"etcd-cp.x").unwrap();
+    hello[name_at + 8] = b'1';
+    let (mut near, far) = duplex(64 << 10);
+    near.write_all(&hello).await.unwrap();
+    let error = server.accept(far, "127.0.0.1:1".parse().unwrap()).await.map(drop).unwrap_err().to_string();
+    assert!(error.contains("ends in a number"), "{error}");
+}
+
+#[tokio::test]
 async fn versions_and_suites_are_those_of_the_flags() {
     let ours = Authority::new("ours");
     let identity = ours.sign("server", &CertificateSpec::server(&["localhost"]));
