@@ -46,6 +46,8 @@ pub struct Config {
     /// Turns the files of this member into a cluster with this member alone. The other members must be gone for good:
     /// writes that they acknowledged and this member does not have are lost.
     pub force_new_cluster: bool,
+    /// With `force_new_cluster`, raises the revision by this much and compacts all earlier ones.
+    pub force_new_cluster_bump_amount: u64,
     /// Refuses membership changes that would leave too few working members for a quorum.
     pub strict_reconfig_check: bool,
     /// The maximum number of learners in the cluster. Each learner costs the leader as much as a voter, and adds no
@@ -235,6 +237,7 @@ impl Default for Config {
             is_listed_by_dns: false,
             initial_state: InitialState::New,
             force_new_cluster: false,
+            force_new_cluster_bump_amount: 0,
             strict_reconfig_check: true,
             max_learners: 1,
             initial_cluster_token: "etcd-cluster".into(),

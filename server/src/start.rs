@@ -1,6 +1,7 @@
 //! Starts a member from its files, or creates the files of a new member.
 
 pub(crate) mod error;
+mod revision_bump;
 
 use std::{
     collections::BTreeSet,
@@ -91,6 +92,19 @@ pub fn start(
 
 /// Like [`start`](start()), with the files on the given disk.
 pub async fn start_on(
+    disk: Arc<dyn Disk>,
+    mut config: Config,
+    peer_ports: PeerPorts,
+    registry: &Registry,
+) -> Result<Member, StartError> {
+    if config.force_new_cluster && config.force_new_cluster_bump_amount > 0 {
+        Box::pin(revision_bump::force_and_bump(disk.clone(), config.clone(), peer_ports.connector.clone())).await?;
+        config.force_new_cluster = false;
+    }
+    start_from_files(disk, config, peer_ports, registry).await
+}
+
+async fn start_from_files(
     disk: Arc<dyn Disk>,
     mut config: Config,
     peer_ports: PeerPorts,

@@ -159,6 +159,17 @@ pub fn scheduled_compaction(revision: i64) -> Value {
     Value::new(META, SCHEDULED_COMPACTION, &*RevisionKey::new(revision, 0, false))
 }
 
+/// Adds to a revision, unless too few would be left. The rest lasts for two thousand years at a million writes a second.
+pub fn bumped_revision(revision: i64, amount: u64) -> Option<i64> {
+    revision.checked_add_unsigned(amount).filter(|bumped| *bumped <= i64::MAX - (1 << 56))
+}
+
+/// The values that make a later revision the current one, and schedule the compaction of all before it.
+pub fn compacted_up_to(revision: i64) -> [Value; 2] {
+    let placeholder = Value { bucket: KEY, key: RevisionKey::new(revision, 0, false).to_vec(), value: Vec::new() };
+    [placeholder, scheduled_compaction(revision)]
+}
+
 /// The revision of the last finished compaction.
 pub fn finished_compaction(revision: i64) -> Value {
     Value::new(META, FINISHED_COMPACTION, &*RevisionKey::new(revision, 0, false))

@@ -22,7 +22,7 @@ use forebay_storage::{
     db::{Db, Options},
     disk::{OsDisk, create_dir_all_durably, if_possible},
     identity,
-    schema::{self, MEMBERS, MEMBERS_REMOVED, Value},
+    schema::{self, MEMBERS, MEMBERS_REMOVED},
     snap::{MemberRecord, Membership, Snapshots},
     wal::{self, Wal},
 };
@@ -162,15 +162,9 @@ impl Restore {
             schema::member(member).put(&mut txn)?;
         }
         if self.bump_revision > 0 {
-            revision = i64::try_from(self.bump_revision)
-                .ok()
-                .and_then(|bump| revision.checked_add(bump))
-                // The rest lasts for two thousand years at a million writes a second.
-                .filter(|bumped| *bumped <= i64::MAX - (1 << 56))
+            revision = schema::bumped_revision(revision, self.bump_revision)
                 .ok_or_else(|| Error::refused(format!("revision {revision} cannot be bumped that far")))?;
-            let placeholder = schema::RevisionKey::new(revision, 0, false);
-            Value { bucket: schema::KEY, key: placeholder.to_vec(), value: Vec::new() }.put(&mut txn)?;
-            schema::scheduled_compaction(revision).put(&mut txn)?;
+            schema::compacted_up_to(revision).iter().try_for_each(|value| value.put(&mut txn))?;
         }
         for value in
             schema::applied(cluster.commit(), FIRST_TERM).iter().chain([&schema::conf_state(&cluster.voters())])

@@ -220,8 +220,7 @@ impl OpenedLog {
         term: u64,
         members: &Membership,
     ) -> Result<(), RaftError> {
-        let recovered = &mut self.recovered;
-        let last = recovered.snapshot.index() + recovered.entries.len() as u64;
+        let last = self.recovered.snapshot.index() + self.recovered.entries.len() as u64;
         if applied.index <= last {
             return Ok(());
         }
@@ -231,6 +230,17 @@ impl OpenedLog {
             "the log ends before the db file, so its last entries were lost; the member continues from the db file. \
              In a cluster, `forebay utl heal --force` replaces a member that may have lost a vote"
         );
+        self.begin_at_db(applied, term, members)
+    }
+
+    /// Saves a snapshot at the position of the db file, and lets the log begin there. No later entry may be committed.
+    pub(crate) fn begin_at_db(
+        &mut self,
+        applied: &AppliedPosition,
+        term: u64,
+        members: &Membership,
+    ) -> Result<(), RaftError> {
+        let recovered = &mut self.recovered;
         let conf_state = applied.conf_state.clone().unwrap_or_else(|| members.conf_state());
         let conf_state = ConfState { auto_leave: Some(false), ..conf_state };
         let current_term = Some(term.max(recovered.hard_state.term()));

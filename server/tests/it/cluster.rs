@@ -653,3 +653,18 @@ async fn force_new_cluster_turns_one_of_three_members_into_a_cluster() {
     let members = last.member_list(MemberListRequest::default()).await.unwrap().members;
     assert_eq!(members.iter().map(|member| member.id).collect::<Vec<_>>(), [id]);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_that_joins_a_forced_cluster_gets_its_bumped_revision() {
+    let mut cluster = Cluster::start(2, |_| {}).await;
+    cluster.nodes[0].put(put("a", "1")).await.unwrap();
+    let revision = cluster.agree().await;
+    let mut last = cluster.nodes.remove(0).stopped().await;
+    cluster.nodes.remove(0).stopped().await;
+    (last.config.force_new_cluster, last.config.force_new_cluster_bump_amount) = (true, 1000);
+    cluster.nodes.push(last.start().await);
+    cluster.nodes[0].put(put("b", "1")).await.unwrap();
+    let joined = cluster.join(&HeaderMap::new(), |config| drop(config.initial_cluster.remove(1))).await;
+    assert_eq!(joined.range(get("b")).await.unwrap().kvs[0].mod_revision, revision + 1001);
+    assert_eq!(cluster.agree().await, revision + 1001);
+}

@@ -185,6 +185,42 @@ async fn the_state_survives_a_crash_with_all_of_it_in_the_db_file() {
 }
 
 #[tokio::test]
+async fn a_revision_bump_keeps_the_outcome_of_txns_that_are_only_in_the_log() {
+    let node = Node::with(|config| config.backend_batch_interval = Duration::from_secs(3600)).await;
+    let revision = node.put(put("k", "1")).await.unwrap().header.unwrap().revision;
+    let (target, target_union) = (compare::CompareTarget::Mod as i32, compare::TargetUnion::ModRevision(revision));
+    let compare = vec![Compare { key: bytes("k"), target, target_union: Some(target_union), ..Compare::default() }];
+    assert!(node.txn(TxnRequest { compare, ..all(vec![op(Op::RequestPut(put("k", "2")))]) }).await.unwrap().succeeded);
+    let before = node.everything().await;
+
+    let bump = |is_forced: bool| {
+        move |config: &mut Config| (config.force_new_cluster, config.force_new_cluster_bump_amount) = (is_forced, 1000)
+    };
+    let node = node.crashed_with(bump(true)).await;
+    assert_eq!((node.revision().await, node.everything().await), (revision + 1001, before.clone()));
+    let past = RangeRequest { revision: revision + 1000, ..get("k") };
+    assert_eq!(refusal(node.range(past).await), error(Error::Compacted));
+
+    let node = node.restart_with(bump(false)).await;
+    assert_eq!((node.revision().await, node.everything().await), (revision + 1001, before));
+}
+
+#[tokio::test]
+async fn the_log_records_a_snapshot_without_waiting_for_the_next_tick() {
+    let hour = Duration::from_secs(3600);
+    let node = Node::with(|config| {
+        (config.snapshot_count, config.heartbeat_interval, config.election_timeout) = (10, hour, 10 * hour);
+    })
+    .await;
+    let is_snapshot = |file: std::fs::DirEntry| file.path().extension().is_some_and(|end| end == "snap");
+    while !std::fs::read_dir(node.path().join("member/snap")).unwrap().flatten().any(is_snapshot) {
+        node.put(put("k", "1")).await.unwrap();
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+    eventually("the record", || async { node.metric("etcd_debugging_snap_save_total_duration_seconds") > 0.0 }).await;
+}
+
+#[tokio::test]
 async fn frequent_snapshots_lose_nothing() {
     let often = |config: &mut Config| {
         config.snapshot_count = 50;

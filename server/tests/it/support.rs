@@ -44,7 +44,7 @@ pub struct Node {
 /// A member that was stopped, and can be started again.
 pub struct StoppedNode {
     dir: Arc<TempDir>,
-    config: Config,
+    pub config: Config,
 }
 
 impl StoppedNode {

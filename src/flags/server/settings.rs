@@ -56,6 +56,7 @@ pub struct ServerSettings {
     pub strict_reconfig_check: bool,
     pub max_learners: i64,
     pub force_new_cluster: bool,
+    pub force_new_cluster_bump_amount: u64,
     /// For the discovery service that etcd had until 3.6.
     pub discovery_url: String,
     pub discovery_srv: String,
@@ -182,6 +183,7 @@ impl Default for ServerSettings {
             strict_reconfig_check: true,
             max_learners: 1,
             force_new_cluster: false,
+            force_new_cluster_bump_amount: 0,
             discovery_url: String::new(),
             discovery_srv: String::new(),
             discovery_srv_name: String::new(),

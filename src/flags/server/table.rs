@@ -144,6 +144,7 @@ pub fn flags() -> Vec<Flag<ServerSettings>> {
         flag(MONITORING, "distributed-tracing-sampling-rate", Int(|s| &mut s.tracing.sampling_rate), "Calls per million that start a trace. Calls that belong to a sampled trace are always traced."),
 
         flag(UNSAFE, "force-new-cluster", Bool(|s| &mut s.force_new_cluster), "Start a new cluster with this member's data, without the other members."),
+        flag(UNSAFE, "force-new-cluster-bump-amount", Uint(|s| &mut s.force_new_cluster_bump_amount), "With --force-new-cluster, raise the revision by this much and compact all earlier ones, as OpenShift's etcd does."),
         flag(UNSAFE, "unsafe-no-fsync", Bool(|s| &mut s.unsafe_no_fsync), "Acknowledge writes that are not on disk yet. A crash loses them."),
 
         unused("backend-bbolt-freelist-type", ValueSyntax::Text, "the database engine has its own free list"),

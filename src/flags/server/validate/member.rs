@@ -34,6 +34,7 @@ pub(super) fn config(
             token => token.to_owned(),
         },
         force_new_cluster: s.force_new_cluster,
+        force_new_cluster_bump_amount: s.force_new_cluster_bump_amount,
         strict_reconfig_check: s.strict_reconfig_check,
         max_learners: size(s.max_learners),
         downgrade_check_time: s.downgrade_check_time.to_std(),

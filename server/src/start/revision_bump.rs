@@ -1,0 +1,50 @@
+//! Raises the revision of a member that forces a new cluster: `--force-new-cluster-bump-amount`.
+//!
+//! The lost members may have had later revisions. Clients that have seen those, such as Kubernetes API servers, would
+//! keep stale caches if the revisions were used again. After the bump, their watches end as compacted instead.
+
+use std::sync::Arc;
+
+use forebay_edge::tls::Connector;
+use forebay_storage::{disk::Disk, schema};
+use prometheus::Registry;
+
+use super::{PeerPorts, blocking, error::StartError, open_files, start_from_files};
+use crate::{config::Config, maintenance::memory::MemoryLimit};
+
+/// Forces the new cluster and raises its revision. Leaves the member stopped.
+pub(super) async fn force_and_bump(
+    disk: Arc<dyn Disk>,
+    config: Config,
+    connector: Option<Connector>,
+) -> Result<(), StartError> {
+    // The log must be applied first. Its txns compare revisions, and would have other outcomes after the bump.
+    let no_ports = PeerPorts { connector, ..PeerPorts::default() };
+    let member = start_from_files(disk.clone(), config.clone(), no_ports, &Registry::new()).await?;
+    let replayed = tokio::select! {
+        biased;
+        ended = member.ended() => Err(StartError::Failed(ended.to_string())),
+        () = member.0.raft.replayed() => Ok(()),
+    };
+    member.stop().await;
+    drop(member);
+    replayed?;
+    blocking(move || bump(disk, &config)).await
+}
+
+fn bump(disk: Arc<dyn Disk>, config: &Config) -> Result<(), StartError> {
+    let (_dir, db, state, log) = open_files(config, &MemoryLimit::new(config.memory_limit), disk)?;
+    let Some(mut log) = log.filter(|log| !log.has_committed_after(state.applied.index)) else {
+        return Err(StartError::Failed("cannot bump the revision, because the db file is behind the log".to_owned()));
+    };
+    let (revision, amount) = (state.keyspace.reader().revision(), config.force_new_cluster_bump_amount);
+    let bumped = schema::bumped_revision(revision, amount)
+        .ok_or_else(|| StartError::Failed(format!("revision {revision} cannot be bumped that far")))?;
+    // The log does not show the bump, so members that join must get the db file.
+    log.begin_at_db(&state.applied, state.term, &state.membership)?;
+    let mut txn = db.begin_write()?;
+    schema::compacted_up_to(bumped).iter().try_for_each(|value| value.put(&mut txn))?;
+    txn.commit()?;
+    tracing::warn!("latest-revision" = revision, "new-latest-revision" = bumped, "bumped the latest revision");
+    Ok(())
+}
