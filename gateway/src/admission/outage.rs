@@ -6,8 +6,6 @@
 
 use std::{sync::Arc, time::Duration};
 
-use forebay_policies::Work;
-use parking_lot::Mutex;
 use tokio::time::{self, Instant};
 
 use super::{Admission, local_member::LocalMember, wait_limit};
@@ -25,29 +23,19 @@ const PAUSE: Duration = Duration::from_millis(500);
 /// The source that knows of the upstream's outages.
 pub(super) enum OutageDetector {
     Local(Arc<dyn LocalMember>),
-    Remote { upstream: Upstream, writes_stalled_at: Mutex<Option<Instant>> },
+    Remote(Upstream),
 }
 
 impl OutageDetector {
     pub(super) fn new(admission: &Admission, upstream: Upstream) -> OutageDetector {
-        let remote = OutageDetector::Remote { upstream, writes_stalled_at: Mutex::default() };
-        admission.0.local_member.clone().map_or(remote, OutageDetector::Local)
+        admission.0.local_member.clone().map_or(OutageDetector::Remote(upstream), OutageDetector::Local)
     }
 
-    /// Returns true if the upstream has an outage for this kind of work, or recovers from one.
-    ///
-    /// A remote cluster that completes no write has an outage for writes only. Heavy reads may be the cause, and they
-    /// must still be refused as overload.
-    pub(super) fn has_outage(&self, work: Work) -> bool {
+    /// Returns true if the upstream has an outage, or recovers from one.
+    pub(super) fn has_outage(&self) -> bool {
         match self {
             Self::Local(member) => member.was_leaderless_within(RECOVERY) || member.has_halted_within(RECOVERY),
-            Self::Remote { upstream, .. } if upstream.was_disrupted_within(RECOVERY) => true,
-            Self::Remote { .. } if matches!(work, Work::Read | Work::Stream) => false,
-            Self::Remote { upstream, writes_stalled_at } => {
-                let mut stalled_at = writes_stalled_at.lock();
-                *stalled_at = upstream.are_writes_stalled().then(Instant::now).or(*stalled_at);
-                stalled_at.is_some_and(|stalled_at| stalled_at.elapsed() <= RECOVERY)
-            }
+            Self::Remote(upstream) => upstream.was_disrupted_within(RECOVERY),
         }
     }
 
@@ -56,9 +44,7 @@ impl OutageDetector {
     pub(super) fn explains(&self, latency: Duration) -> bool {
         match self {
             Self::Local(member) => member.was_leaderless_within(latency),
-            Self::Remote { upstream, .. } => {
-                latency >= OUTAGE_MIN && upstream.has_lost_member_within(latency + ELECTION_TIME)
-            }
+            Self::Remote(upstream) => latency >= OUTAGE_MIN && upstream.has_lost_member_within(latency + ELECTION_TIME),
         }
     }
 }

@@ -28,7 +28,7 @@ use std::{
 };
 
 use forebay_edge::{Response, log_limiter::LogLimiter};
-use forebay_policies::{Mode, Quota, Work, quota::QuotaExceeded};
+use forebay_policies::{Mode, Quota, quota::QuotaExceeded};
 use futures::FutureExt as _;
 use tokio::task::JoinSet;
 
@@ -125,7 +125,7 @@ impl<S: Handler> Handler for QuotaLayer<S> {
         let response = self.send_within_quotas(call).await?;
         let is_undecided =
             RefusalReport::from_headers(response.headers()).is_some_and(|report| *report.reason == *UNDECIDED);
-        if is_undecided && self.outages.has_outage(Work::Write) {
+        if is_undecided && self.outages.has_outage() {
             return Err(outage::failure(deadline).boxed().await);
         }
         Ok(response)

@@ -215,7 +215,7 @@ impl<S: Handler> Handler for SeatLayer<S> {
         let SeatedRequest { seat, additional_seats, reserved, began } =
             match self.acquire(&admitted, scanned, deadline).boxed().await {
                 Ok(seated) => seated,
-                Err(_) if self.outages.has_outage(admitted.rpc.work()) => {
+                Err(_) if self.outages.has_outage() => {
                     // The call keeps its message during the pause, so there is none without memory for that.
                     let mut kept = self.admission.0.memory.empty_reservation();
                     return Err(match kept.grow(waiting_call_bytes(admitted.bytes()), Duration::ZERO).boxed().await {
