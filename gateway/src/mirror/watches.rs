@@ -221,16 +221,17 @@ impl PendingWatcher {
         let began = Instant::now();
         let is_first = !self.stream.has_had_watcher.load(Ordering::Relaxed);
         loop {
-            let is_following = self.state.is_following();
-            let mut authorized = self.state.quorum_reads.authorize(identity, is_following, &read_check).await;
+            // A member that lags cannot tell a lost revision from a new one.
+            let asks_one_member = self.state.is_following() && !self.resumes_at_lost_revision();
+            let mut authorized = self.state.quorum_reads.authorize(identity, asks_one_member, &read_check).await;
             // These errors may be about another watcher in the same round.
             if let Err(FeedError::Compacted | FeedError::Unauthorised(_)) = authorized.clone().map_err(FeedError::from)
             {
-                authorized = self.state.quorum_reads.alone(identity, is_following, &read_check).await;
+                authorized = self.state.quorum_reads.alone(identity, asks_one_member, &read_check).await;
             }
             // If the upstream watch broke meanwhile, another cluster may have answered. If the mirror does not serve,
             // it may contain revisions that the upstream has lost.
-            let is_sure = self.state.serving().is_some() && (!is_following || self.state.is_following());
+            let is_sure = self.state.serving().is_some() && (!asks_one_member || self.state.is_following());
             let status = match authorized {
                 Ok(_) if is_sure => return self.granted(),
                 Ok(_) => Status::unavailable("the mirror cannot confirm the upstream's state"),
@@ -239,7 +240,7 @@ impl PendingWatcher {
             match FeedError::from(status.clone()) {
                 // The private upstream watch reports the compaction with its revision. An error has no header, so it
                 // does not show a rollback. Believe it only while the upstream watch is open.
-                FeedError::Compacted if is_following && is_sure => return CreateDecision::Feed,
+                FeedError::Compacted if asks_one_member && is_sure => return CreateDecision::Feed,
                 // A member forgets simple tokens when it restarts. The client has not noticed that, because its stream
                 // is still open. On a new stream it logs in again, but a refused watcher would be lost.
                 FeedError::Unauthorised(status)
@@ -263,6 +264,10 @@ impl PendingWatcher {
         }
     }
 
+    fn resumes_at_lost_revision(&self) -> bool {
+        self.state.rollback_detector.is_lost(self.start_revision.saturating_sub(1))
+    }
+
     /// Returns the lowest past revision that the watcher reads, or 0 if it starts in the future. This revision must not
     /// be compacted.
     fn oldest_read(&self) -> i64 {
@@ -282,7 +287,7 @@ impl PendingWatcher {
     /// Decides how to serve a watcher that may be created. The upstream's revision is known by now. If the mirror lags,
     /// it delivers later events as soon as it has them.
     fn granted(&self) -> CreateDecision {
-        if self.state.rollback_detector.is_lost(self.start_revision.saturating_sub(1)) {
+        if self.resumes_at_lost_revision() {
             // The client was away during a rollback. It would keep its wrong state, and miss the next events.
             CreateDecision::Compacted
         } else if self.serving.reader.ranges().covers(&self.range) {

@@ -160,6 +160,10 @@ async fn b40_a_watcher_that_resumes_after_a_rollback_ends_as_compacted() {
     for (start_revision, is_lost) in [(0, false), (2, false), (3, true), (4, true), (5, false)] {
         assert_eq!(is_canceled(start_revision).await, is_lost, "from {start_revision}");
     }
+    setup.etcd.delay_watches(Duration::from_secs(2));
+    setup.etcd.lag_at(1);
+    assert_eq!(setup.etcd.put("k", "new"), 2);
+    assert!(!is_canceled(3).await, "the client has revision 2 from a member that is ahead");
     sleep(Duration::from_secs(300)).await;
     assert!(!is_canceled(4).await, "later, it is a watch from a future revision");
 }
