@@ -6,6 +6,7 @@
 
 use std::{sync::Arc, time::Duration};
 
+use parking_lot::Mutex;
 use tokio::time::{self, Instant};
 
 use super::{Admission, local_member::LocalMember, wait_limit};
@@ -46,6 +47,20 @@ impl OutageDetector {
             Self::Local(member) => member.was_leaderless_within(latency),
             Self::Remote(upstream) => latency >= OUTAGE_MIN && upstream.has_lost_member_within(latency + ELECTION_TIME),
         }
+    }
+}
+
+/// Remembers when a remote cluster completed no write. That is no outage, because a client's load may be the cause. So
+/// refusals still count, but their clients may retry.
+#[derive(Default)]
+pub(super) struct WriteStallDetector(Mutex<Option<Instant>>);
+
+impl WriteStallDetector {
+    /// Returns true if writes are stalled, or were so at a recent call.
+    pub(super) fn check(&self, upstream: &Upstream) -> bool {
+        let mut stalled_at = self.0.lock();
+        *stalled_at = upstream.are_writes_stalled().then(Instant::now).or(*stalled_at);
+        stalled_at.is_some_and(|stalled_at| stalled_at.elapsed() <= RECOVERY)
     }
 }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use forebay_edge::{Response, grpc};
 use forebay_policies::{Cost, Limit, LimitRefusal, Limits, Policy, Request, quota::QuotaExceeded, units::Quantity};
-use forebay_proto::{Error, rpc};
+use forebay_proto::{Error, NEVER_SENT, rpc};
 use http::{HeaderMap, HeaderName, HeaderValue};
 use prost::Message as _;
 use rand::Rng as _;
@@ -38,6 +38,8 @@ pub(crate) struct Refusal {
 pub(crate) enum RefusalKind {
     /// A retry can succeed after this time.
     RetryAfter(Duration),
+    /// The upstream completes no write. At etcd itself the write would wait, so it gets the status that clients retry.
+    Stalled,
     /// A quota could not be decided in time. `text` names the quota and the reason. A retry can succeed after `after`.
     Undecided { text: String, after: Duration },
     /// A quota is used up. The text names the quota, its usage and its prefix.
@@ -102,6 +104,7 @@ impl Refusal {
     fn code(&self) -> (Code, &str) {
         match &self.kind {
             RefusalKind::RetryAfter(_) => (Code::ResourceExhausted, Error::TooManyRequests.message()),
+            RefusalKind::Stalled => (Code::Unavailable, NEVER_SENT),
             RefusalKind::Undecided { text, .. } | RefusalKind::Quota(text) | RefusalKind::TooLarge(text) => {
                 (Code::ResourceExhausted, text)
             }

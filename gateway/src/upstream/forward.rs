@@ -146,11 +146,9 @@ impl Pool {
             } else {
                 let ConnectionSlot { connection, permit } = slot;
                 let is_write = method.rpc.is_one_proposal();
-                if is_write {
-                    pool.write_silence.record_write();
-                    if stall_check::record_write(&connection.endpoint) {
-                        stall_check::begin(&connection.endpoint, &pool.endpoints.load());
-                    }
+                let _pending = is_write.then(|| pool.write_silence.begin_write());
+                if is_write && stall_check::record_write(&connection.endpoint) {
+                    stall_check::begin(&connection.endpoint, &pool.endpoints.load());
                 }
                 match exchange(&connection, permit, method, &head, call.deadline, upload).await {
                     Ok(response) => {

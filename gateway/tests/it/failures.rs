@@ -441,9 +441,14 @@ async fn writes_that_get_no_seat_while_the_only_member_is_stalled_may_be_retried
         };
         join_all((0..4000).map(send)).await.into_iter().collect::<BTreeSet<_>>()
     };
+    let refused = || setup.metric("forebay_admission_refused_total", &[]);
     let (stalled, slow) = (Duration::from_secs(6), Duration::from_millis(400));
-    assert_eq!(codes(PUT, slow).await, [0, 8].into(), "a slow member is overloaded");
+    setup.fakes[0].then(FakeAction::Stall);
+    timeout(Duration::from_secs(1), call(&api, request(PUT, ""))).await.map(drop).unwrap_err();
+    assert_eq!(codes(PUT, slow).await, [0, 8].into(), "a slow member is overloaded, whatever was cancelled before");
+    let refused_before = refused();
     assert_eq!(codes(PUT, stalled).await, [0, UNAVAILABLE].into());
+    assert!(refused() > refused_before + 1000.0, "the refusals are counted");
     assert_eq!(codes(PUT, slow).await, [0, UNAVAILABLE].into(), "while it recovers");
     assert_eq!(codes(RANGE, stalled).await, [0, 8].into(), "reads may be the cause");
     sleep(Duration::from_secs(15)).await;
@@ -471,8 +476,8 @@ async fn calls_that_get_no_seat_after_an_outage_of_a_local_member_may_be_retried
     let setup = Setup::with(1, config).await;
     let api = setup.gateway.api();
     let codes_of_burst = async || {
-        (0..1000).for_each(|_| _ = setup.fakes[0].then(FakeAction::Slow(Duration::from_secs(3), "done")));
-        let puts = (0..1000).map(|_| call(&api, request(PUT, "p")));
+        (0..4000).for_each(|_| _ = setup.fakes[0].then(FakeAction::Slow(Duration::from_millis(400), "done")));
+        let puts = (0..4000).map(|_| call(&api, request(PUT, "p")));
         join_all(puts).await.iter().map(|put| put.status().0).collect::<BTreeSet<_>>()
     };
     for outage_at in [&member.leaderless_at, &member.halted_at] {

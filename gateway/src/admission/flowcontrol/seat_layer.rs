@@ -36,7 +36,7 @@ use crate::{
         Admission,
         active_policy::{LONG_SCANS, LONG_WRITES},
         memory::{MemoryReservation, OutOfMemory, RESPONSE_WINDOW, SMALL},
-        outage::{self, OutageDetector},
+        outage::{self, OutageDetector, WriteStallDetector},
         refusal::{Refusal, RefusalKind},
     },
     clock::now,
@@ -77,6 +77,7 @@ pub(crate) struct SeatLayer<S> {
     admission: Admission,
     upstream: Upstream,
     outages: OutageDetector,
+    write_stalls: WriteStallDetector,
     /// True if the last read of one key that took a seat was answered in its first poll.
     responds_immediately: AtomicBool,
 }
@@ -84,7 +85,8 @@ pub(crate) struct SeatLayer<S> {
 impl<S> SeatLayer<S> {
     pub(crate) fn new(inner: S, admission: Admission, upstream: Upstream) -> SeatLayer<S> {
         let outages = OutageDetector::new(&admission, upstream.clone());
-        SeatLayer { inner, admission, upstream, outages, responds_immediately: AtomicBool::new(false) }
+        let (write_stalls, responds_immediately) = Default::default();
+        SeatLayer { inner, admission, upstream, outages, write_stalls, responds_immediately }
     }
 
     /// Returns true if memory is reserved for the response before the request is sent. A member in this process makes
@@ -104,7 +106,11 @@ impl<S> SeatLayer<S> {
         };
         let rule = admitted.policy.policy.rule(admitted.class.rule);
         let level = admitted.policy.policy.level(admitted.class.level);
-        Refusal { rule: rule.name.as_str().into(), reason, kind: RefusalKind::RetryAfter(level.max_wait) }.response()
+        let kind = match admitted.rpc.work() {
+            Work::Write | Work::Control if self.write_stalls.check(&self.upstream) => RefusalKind::Stalled,
+            _ => RefusalKind::RetryAfter(level.max_wait),
+        };
+        Refusal { rule: rule.name.as_str().into(), reason, kind }.response()
     }
 
     /// Waits for every permit that a request needs. The error is the response to a request that did not get them.

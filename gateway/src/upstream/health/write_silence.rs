@@ -1,7 +1,7 @@
 //! Measures how long writes have waited without a response to any of them.
 
 use std::{
-    sync::atomic::{AtomicU64, Ordering},
+    sync::atomic::{AtomicU64, AtomicUsize, Ordering},
     time::Duration,
 };
 
@@ -10,22 +10,42 @@ use tokio::time::Instant;
 /// How long a near member may leave all its writes unanswered.
 pub(crate) const WRITE_SILENCE_MAX: Duration = Duration::from_millis(500);
 
-/// The silence of one member, or of a whole cluster. A write whose client has gone counts until the next response.
+/// The silence of one member, or of a whole cluster.
 #[derive(Debug)]
 pub(crate) struct WriteSilence {
     created_at: Instant,
     /// Time of the first write that was sent after the last response, by `now_ms`; 0 if there is none.
     since_ms: AtomicU64,
+    pending: AtomicUsize,
+}
+
+/// A write that waits for its response. The silence ends when the last one is dropped.
+pub(crate) struct PendingWrite<'s>(&'s WriteSilence);
+
+impl Drop for PendingWrite<'_> {
+    fn drop(&mut self) {
+        if self.0.pending.fetch_sub(1, Ordering::Relaxed) == 1 {
+            self.0.end();
+        }
+    }
 }
 
 impl Default for WriteSilence {
     fn default() -> WriteSilence {
-        WriteSilence { created_at: Instant::now(), since_ms: AtomicU64::new(0) }
+        WriteSilence { created_at: Instant::now(), since_ms: AtomicU64::new(0), pending: AtomicUsize::new(0) }
     }
 }
 
 impl WriteSilence {
-    /// Records that a write is sent. Returns how long earlier ones have waited.
+    /// Records that a write is sent, which counts only while its client waits.
+    pub(crate) fn begin_write(&self) -> PendingWrite<'_> {
+        self.pending.fetch_add(1, Ordering::Relaxed);
+        self.record_write();
+        PendingWrite(self)
+    }
+
+    /// Records that a write is sent, which counts even after its client has gone. Returns how long earlier ones have
+    /// waited.
     pub(crate) fn record_write(&self) -> Duration {
         let now = self.now_ms();
         let earlier = self.since_ms.compare_exchange(0, now, Ordering::Relaxed, Ordering::Relaxed);
