@@ -100,6 +100,8 @@ pub async fn start_on(
     if config.force_new_cluster && config.force_new_cluster_bump_amount > 0 {
         Box::pin(revision_bump::force_and_bump(disk.clone(), config.clone(), peer_ports.connector.clone())).await?;
         config.force_new_cluster = false;
+    } else if config.force_new_cluster_bump_amount > 0 {
+        tracing::warn!("--force-new-cluster-bump-amount has no effect without --force-new-cluster");
     }
     start_from_files(disk, config, peer_ports, registry).await
 }
@@ -146,6 +148,7 @@ async fn start_from_files(
         let repairs = repair_members(&task_config, &mut state, &log)?;
         log.catch_up_with_db(&state.applied, state.term, &state.membership)?;
         if task_config.force_new_cluster {
+            revision_bump::check(task_config.force_new_cluster_bump_amount, &state, &log)?;
             let peer_urls = task_config.advertise_peer_urls.clone();
             let own = MemberRecord { peer_urls, ..MemberRecord::default() };
             log.force_new_cluster(state.applied.index, &own, &state.membership.members)?;
@@ -414,8 +417,8 @@ fn would_mix_clusters(config: &Config, state: &StoredState, log: &raft::OpenedLo
     let index = state.applied.index;
     // A restore by etcdctl 3.4 leaves the backup's members in the db file, until the new ones publish themselves. Up to
     // 3.5, a new cluster can also start from a plain copy of a backup.
-    let is_just_restored =
-        history::may_have_stale_members(state) && (log.begins_with_restore_at(index) || log.founders().is_some());
+    let is_just_restored = log.is_restored_for_others(index, &state.membership.members)
+        || history::may_have_stale_members(state) && log.founders().is_some();
     // With this flag, people use a backup as the db file. That is safe if the log adds nothing to it.
     let starts_from_backup = config.force_new_cluster && !log.has_committed_after(index);
     Ok(!is_just_restored && !starts_from_backup && log.is_foreign_to(index, &state.membership.members)?)
@@ -428,7 +431,9 @@ fn repair_members(
     state: &mut StoredState,
     log: &raft::OpenedLog,
 ) -> Result<Vec<BackendOp>, StartError> {
-    let may_be_stale = history::may_have_stale_members(state);
+    // etcdctl 3.4 also restores the backups of later releases, and leaves their members in the file.
+    let may_be_stale = history::may_have_stale_members(state)
+        || log.is_restored_for_others(state.applied.index, &state.membership.members);
     // When etcdutl restores a snapshot, it keeps the conf state of the old members, which may be some of the new ones.
     // If the log confirms the conf state, the members are wrong instead.
     state.applied.conf_state.take_if(|stored| {

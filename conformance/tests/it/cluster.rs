@@ -27,7 +27,8 @@ tests! {
     Light a_learner_is_promoted_and_a_removed_member_ends_by_itself;
     Light clients_of_each_release_avoid_a_learner_among_their_endpoints;
     Light a_member_with_too_low_a_limit_of_learners_does_not_start;
-    Light after_a_restore_into_a_larger_cluster_all_members_vote;
+    Light after_a_restore_into_a_larger_cluster_all_members_vote = restore_into_a_larger_cluster("3.7/etcdutl");
+    Light etcdctl_3_4_restores_a_backup_of_3_7_for_our_members = restore_into_a_larger_cluster("3.4/etcdctl");
     Light a_gateway_follows_while_all_members_are_replaced_and_no_call_fails;
 }
 
@@ -203,10 +204,10 @@ async fn a_member_with_too_low_a_limit_of_learners_does_not_start() -> anyhow::R
 }
 
 /// etcdutl leaves the voters of the old cluster in the db file, and the first member keeps its ID.
-async fn after_a_restore_into_a_larger_cluster_all_members_vote() -> anyhow::Result<()> {
+async fn restore_into_a_larger_cluster(restorer: &str) -> anyhow::Result<()> {
     require(&[TargetKind::Server, ETCD_3_7])?;
     let etcdctl = Tool::etcd("3.7/etcdctl").context("it comes with etcd")?;
-    let etcdutl = Tool::etcd("3.7/etcdutl").context("it comes with etcd")?;
+    let restorer = Tool::etcd(restorer)?;
     let mut cluster = Cluster::start(&[ETCD_3_7], &[]).await?;
     cluster.put(0, "before", "alone").await?;
     let snapshot = cluster.scratch().join("snapshot");
@@ -214,7 +215,7 @@ async fn after_a_restore_into_a_larger_cluster_all_members_vote() -> anyhow::Res
     for _ in 0..2 {
         cluster.add_unstarted(TargetKind::Server)?;
     }
-    cluster.restore(&snapshot, &etcdutl)?;
+    cluster.restore(&snapshot, &restorer)?;
     cluster.start_all_as(TargetKind::Server).await?;
     cluster.kill(0);
     cluster.put(1, "after", "without the first").await?;

@@ -177,6 +177,9 @@ async fn start_with_v2_key(release: Release, puts: usize) -> anyhow::Result<()> 
     drop(kv);
     target.stop().await?;
 
+    let bump = ["--force-new-cluster", "--force-new-cluster-bump-amount=1000"];
+    target.restart_as(TargetKind::Server, &bump).await.expect_err("a bump needs a snapshot");
+    assert!(target.logs().contains("would delete the keys of etcd's v2 API"), "{}", target.logs());
     target.restart_as(TargetKind::Server, &["--snapshot-count=50"]).await?;
     // A snapshot that is due takes a moment.
     tokio::time::sleep(Duration::from_secs(1)).await;

@@ -4,6 +4,7 @@
 //! log, or creates it. [`OpenedLog::start`] connects it with the state machine.
 
 use std::{
+    collections::BTreeSet,
     sync::Arc,
     time::{Duration, SystemTime},
 };
@@ -163,10 +164,13 @@ impl OpenedLog {
         Ok(!own.is_empty() && members.iter().all(|member| !own.contains(&member.id)))
     }
 
-    /// Returns true if the log begins as a restore writes it: with a snapshot after one entry for each member.
-    pub(crate) fn begins_with_restore_at(&self, index: u64) -> bool {
-        let voters = self.recovered.snapshot.conf_state.as_ref().map_or(0, |conf_state| conf_state.voters.len());
-        index == self.snapshot_index() && index == voters as u64
+    /// Returns true if the log begins as a restore writes it, with a snapshot after one entry for each member, and has
+    /// other members than a db file at this index.
+    pub(crate) fn is_restored_for_others(&self, index: u64, members: &[MemberRecord]) -> bool {
+        let conf_state = self.recovered.snapshot.conf_state.iter();
+        let voters: BTreeSet<u64> = conf_state.flat_map(|conf_state| conf_state.voters.iter().copied()).collect();
+        let is_restored = index > 0 && index == self.snapshot_index() && index == voters.len() as u64;
+        is_restored && voters != members.iter().map(|member| member.id).collect()
     }
 
     /// Returns the number of members, if the log has only the entries that found a cluster.

@@ -10,7 +10,28 @@ use forebay_storage::{disk::Disk, schema};
 use prometheus::Registry;
 
 use super::{PeerPorts, blocking, error::StartError, open_files, start_from_files};
-use crate::{config::Config, maintenance::memory::MemoryLimit};
+use crate::{
+    apply::warn_of_v2_keys, backend::state::StoredState, config::Config, maintenance::memory::MemoryLimit,
+    raft::OpenedLog,
+};
+
+/// Refuses a bump that would fail or lose data, before the cluster is forced.
+pub(super) fn check(amount: u64, state: &StoredState, log: &OpenedLog) -> Result<(), StartError> {
+    if amount == 0 {
+        return Ok(());
+    }
+    let (base, entries) = log.entries().ok().flatten().unwrap_or_default();
+    if state.is_before_3_6() && warn_of_v2_keys(base.as_ref(), entries) {
+        let reason = "--force-new-cluster-bump-amount would delete the keys of etcd's v2 API; start without it";
+        return Err(StartError::Failed(reason.to_owned()));
+    }
+    bumped_revision(state, amount).map(drop)
+}
+
+fn bumped_revision(state: &StoredState, amount: u64) -> Result<i64, StartError> {
+    schema::bumped_revision(state.keyspace.reader().revision(), amount)
+        .ok_or_else(|| StartError::Failed("--force-new-cluster-bump-amount is too large; try 1000000000".to_owned()))
+}
 
 /// Forces the new cluster and raises its revision. Leaves the member stopped.
 pub(super) async fn force_and_bump(
@@ -37,9 +58,8 @@ fn bump(disk: Arc<dyn Disk>, config: &Config) -> Result<(), StartError> {
     let Some(mut log) = log.filter(|log| !log.has_committed_after(state.applied.index)) else {
         return Err(StartError::Failed("cannot bump the revision, because the db file is behind the log".to_owned()));
     };
-    let (revision, amount) = (state.keyspace.reader().revision(), config.force_new_cluster_bump_amount);
-    let bumped = schema::bumped_revision(revision, amount)
-        .ok_or_else(|| StartError::Failed(format!("revision {revision} cannot be bumped that far")))?;
+    let revision = state.keyspace.reader().revision();
+    let bumped = bumped_revision(&state, config.force_new_cluster_bump_amount)?;
     // The log does not show the bump, so members that join must get the db file.
     log.begin_at_db(&state.applied, state.term, &state.membership)?;
     let mut txn = db.begin_write()?;

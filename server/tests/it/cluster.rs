@@ -662,6 +662,8 @@ async fn a_member_that_joins_a_forced_cluster_gets_its_bumped_revision() {
     let mut last = cluster.nodes.remove(0).stopped().await;
     cluster.nodes.remove(0).stopped().await;
     (last.config.force_new_cluster, last.config.force_new_cluster_bump_amount) = (true, 1000);
+    let error = start_error(Config { force_new_cluster_bump_amount: 1 << 63, ..last.config.clone() }).await;
+    assert!(error.contains("is too large"), "{error}");
     cluster.nodes.push(last.start().await);
     cluster.nodes[0].put(put("b", "1")).await.unwrap();
     let joined = cluster.join(&HeaderMap::new(), |config| drop(config.initial_cluster.remove(1))).await;
