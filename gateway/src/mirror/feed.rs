@@ -377,6 +377,7 @@ impl MirrorFeed {
             tracing::info!(revision = reader.revision(), "the mirror resumes from its file");
         } else {
             tracing::info!(revision = reader.revision(), "the upstream no longer has the state in the mirror's file");
+            state.rollback_detector.record_lost(reader.revision());
             self.drop_mirror().await;
         }
         Ok(continues)

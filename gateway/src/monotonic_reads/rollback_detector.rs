@@ -81,6 +81,17 @@ impl RollbackDetector {
         Ok(())
     }
 
+    /// Takes over a lower term from a linearizable read. A restore begins the terms anew, also if it bumps the
+    /// revision. With the old term in the mirror's responses, Patroni would refuse those of the upstream as stale.
+    pub(crate) fn correct_term(&self, header: &ResponseHeader, before: &UpstreamPosition) {
+        if (1..before.term).contains(&header.raft_term) {
+            let mut position = self.position.lock();
+            if (position.epoch, position.term) == (before.epoch, before.term) {
+                position.term = header.raft_term;
+            }
+        }
+    }
+
     /// Checks the header of any other response. It may come from a member that lags.
     pub(crate) fn check_member_header(
         &self,
@@ -116,9 +127,14 @@ impl RollbackDetector {
     /// Forgets everything that was learnt from the upstream.
     pub(crate) fn forget(&self) {
         let mut position = self.position.lock();
-        let lost = Some((position.revision.max(self.lost_revision()), Instant::now()));
-        *self.lost.lock() = lost;
+        self.record_lost(position.revision);
         *position = UpstreamPosition { epoch: position.epoch + 1, ..UpstreamPosition::default() };
+    }
+
+    /// Notes a revision that clients may have seen, and that the upstream may no longer have.
+    pub(crate) fn record_lost(&self, revision: i64) {
+        let highest = revision.max(self.lost_revision());
+        *self.lost.lock() = Some((highest, Instant::now()));
     }
 
     /// Returns true if the upstream had this revision before a recent rollback, and has not reached it again.

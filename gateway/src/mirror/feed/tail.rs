@@ -434,6 +434,10 @@ impl WatchTail<'_> {
                 self.wants_fragments |= denial(&reason).is_none();
                 return Err(denial(&reason).map_or(StreamEnd::Reopen("cancelled"), StreamEnd::Denied));
             }
+            // Such a compaction takes nothing from this watch. So it is a gateway's way to report a rollback.
+            Err(WatchError::Compacted(revision)) if revision <= self.mirror.revision() + 1 => {
+                return Err(FeedError::Rollback(Rollback::Revision).into());
+            }
             Err(WatchError::Compacted(revision)) => {
                 self.mirror.set_compacted(revision);
                 return Err(FeedError::Compacted.into());

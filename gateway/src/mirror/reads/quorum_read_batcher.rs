@@ -264,7 +264,10 @@ impl BatcherState {
         let header = response?.header.ok_or_else(|| Status::internal("the upstream's response has no header"))?;
         let checked = match batch_key.serializable {
             true => self.rollback_detector.check_member_header(&header, &before),
-            false => self.rollback_detector.check_quorum_header(&header, &before),
+            false => {
+                self.rollback_detector.correct_term(&header, &before);
+                self.rollback_detector.check_quorum_header(&header, &before)
+            }
         };
         if let Err(rollback) = checked {
             (self.report_rollback)(rollback);

@@ -169,6 +169,15 @@ async fn b40_a_watcher_that_resumes_after_a_rollback_ends_as_compacted() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn b40_a_rollback_that_an_upstream_gateway_reports_reaches_the_watchers() {
+    let setup = Setup::new().await;
+    let mut stream = setup.watch_all().await;
+    setup.etcd.purge_watchers();
+    assert!(stream.next().await.canceled);
+    assert_eq!(setup.metric("forebay_mirror_rebuilds_total", "revision"), 1.0);
+}
+
+#[tokio::test(start_paused = true)]
 async fn b40_a_rollback_below_a_watched_revision_is_detected() {
     let setup = Setup::new().await;
     let mut stream = setup.watch_all().await;

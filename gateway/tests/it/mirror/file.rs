@@ -122,6 +122,18 @@ async fn a_restarted_gateway_resumes_from_its_file_with_its_window() {
 }
 
 #[tokio::test]
+async fn b40_a_restarted_gateway_ends_watchers_at_a_revision_that_only_its_file_has() {
+    let (setup, dir) = filled().await;
+    let header = setup.get("k").await.header.unwrap();
+    let etcd = stop(setup, dir.path()).await;
+    etcd.restore(header.cluster_id);
+    let setup = start(&etcd, dir.path()).await;
+    let mut stream = setup.watch(None).await;
+    stream.create(all_from(header.revision + 1)).await;
+    assert_eq!(stream.next().await.compact_revision, 1);
+}
+
+#[tokio::test]
 async fn a_file_is_not_resumed_after_a_restore_a_compaction_or_damage() {
     for change in ["restore", "compaction", "damage"] {
         let (setup, dir) = filled().await;

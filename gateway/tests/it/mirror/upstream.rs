@@ -187,6 +187,11 @@ impl FakeEtcd {
         self.break_streams();
     }
 
+    /// Ends all watchers as a gateway does after a rollback of its upstream.
+    pub(crate) fn purge_watchers(&self) {
+        self.0.state.lock().hub.purge(|| 1);
+    }
+
     /// Replaces the store by one with another history at the same revision, without notifying watchers.
     pub(crate) fn falsify(&self, key: &str, value: &str) {
         let mut state = self.0.state.lock();
