@@ -207,6 +207,8 @@ pub static OTHER: Method = Method {
 
 /// The call that reads keys.
 pub const RANGE: &str = "/etcdserverpb.KV/Range";
+/// The call that runs a transaction.
+pub const TXN: &str = "/etcdserverpb.KV/Txn";
 /// The stream of watches.
 pub const WATCH: &str = "/etcdserverpb.Watch/Watch";
 /// The stream that keeps leases alive.

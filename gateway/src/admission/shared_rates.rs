@@ -14,6 +14,7 @@ use forebay_proto::{
         DeleteRangeRequest, DeleteRangeResponse, LeaseGrantRequest, LeaseGrantResponse, PutRequest, RangeRequest,
         RequestOp, TxnRequest, TxnResponse, request_op::Request, response_op::Response,
     },
+    methods::TXN,
     own_keys::SHARED_RATES,
 };
 use tokio::time::{self, Instant, MissedTickBehavior};
@@ -150,7 +151,7 @@ async fn exchange(
     let success = [Request::RequestPut(put), Request::RequestRange(range)];
     let success = success.map(|request| RequestOp { request: Some(request) }).into();
     let txn = TxnRequest { success, ..TxnRequest::default() };
-    let answer = gateway_client.unary::<TxnResponse>("/etcdserverpb.KV/Txn", &txn, EXCHANGE_INTERVAL).await?;
+    let answer = gateway_client.unary::<TxnResponse>(TXN, &txn, EXCHANGE_INTERVAL).await?;
     let listed = answer.responses.into_iter().find_map(|response| match response.response? {
         Response::ResponseRange(range) => Some(range.kvs),
         _ => None,

@@ -39,6 +39,13 @@ pub(crate) fn token_field(metadata: &HeaderMap) -> Option<(HeaderName, &HeaderVa
     named(TOKEN).or_else(|| named(AUTHORIZATION))
 }
 
+/// Returns the raft index at the end of a call's simple token. A JWT has none: its two dots make the rest no number.
+pub(crate) fn simple_token_index(metadata: &HeaderMap) -> Option<u64> {
+    let token = token_field(metadata)?.1.as_bytes();
+    let dot_at = token.iter().position(|byte| *byte == b'.')?;
+    str::from_utf8(&token[dot_at + 1..]).ok()?.parse().ok()
+}
+
 /// The auth token of a call with its metadata key, or none.
 ///
 /// The gateway never checks a token itself. It sends the token to the upstream, which then checks its signature, its

@@ -1,6 +1,10 @@
 //! One endpoint of a pool, and whether it can be used.
 
-use std::{fmt, sync::Arc, time::Duration};
+use std::{
+    fmt,
+    sync::{Arc, atomic::AtomicU64},
+    time::Duration,
+};
 
 use arc_swap::{ArcSwap, ArcSwapOption};
 use parking_lot::Mutex;
@@ -44,6 +48,8 @@ pub(super) struct Endpoint {
     cluster: Arc<ClusterCheck>,
     /// Unread responses of all endpoints in the pool.
     pub(super) unread: Arc<UnreadResponses>,
+    /// The highest raft index in a simple token that the pool has sent.
+    pub(super) highest_token_index: Arc<AtomicU64>,
     /// Wakes calls that wait for an endpoint or a stream.
     changed: watch::Sender<()>,
     /// Announces each new regular connection.
@@ -80,6 +86,7 @@ impl Endpoint {
             diagnosed_at: Mutex::default(),
             cluster,
             unread: Arc::clone(&context.unread),
+            highest_token_index: Arc::clone(&context.highest_token_index),
             changed: context.changed.clone(),
             connected: context.connected.clone(),
         }

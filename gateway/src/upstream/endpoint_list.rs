@@ -1,6 +1,10 @@
 //! The endpoints of a pool. The list can change while the pool is in use.
 
-use std::{fmt, sync::Arc, time::Duration};
+use std::{
+    fmt,
+    sync::{Arc, atomic::AtomicU64},
+    time::Duration,
+};
 
 use arc_swap::{ArcSwap, Guard};
 use http::HeaderValue;
@@ -34,6 +38,7 @@ pub(super) struct EndpointContext {
     pub(super) via: HeaderValue,
     pub(super) metrics: Metrics,
     pub(super) unread: Arc<UnreadResponses>,
+    pub(super) highest_token_index: Arc<AtomicU64>,
     pub(super) changed: watch::Sender<()>,
     pub(super) connected: watch::Sender<()>,
 }

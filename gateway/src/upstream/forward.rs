@@ -8,6 +8,7 @@
 //! For some calls only:
 //!
 //! - `request_guard` refuses requests that would crash an etcd member, and removes an `empty_range_end`.
+//! - `token_check` refuses tokens for which a restored etcd would wait.
 //! - `hedging` sends a slow read to a second member.
 //! - `removal` moves calls and the leadership away from a member before it is removed.
 //! - `direct_call` sends a call to one particular member.
@@ -24,6 +25,7 @@ pub(super) mod removal;
 mod request_guard;
 mod request_head;
 pub(super) mod retry_budget;
+pub(super) mod token_check;
 pub(super) mod unread_responses;
 pub(super) mod upload;
 

@@ -88,6 +88,7 @@ impl Pool {
             via,
             metrics: metrics.clone(),
             unread,
+            highest_token_index: Arc::default(),
             changed: changed.clone(),
             connected: watch::Sender::new(()),
         };

@@ -21,7 +21,7 @@ pub(crate) struct Etcd {
     command: Command,
     process: KillOnDrop,
     pub(crate) url: String,
-    _data: TempDir,
+    data: TempDir,
 }
 
 impl Etcd {
@@ -33,14 +33,38 @@ impl Etcd {
     /// Stops the member as an operator does, starts it again and waits until it serves. Returns how long stopping took.
     async fn restart(&mut self) -> Duration {
         let began = Instant::now();
+        self.stop().await;
+        let took = began.elapsed();
+        self.start_again().await;
+        took
+    }
+
+    async fn stop(&mut self) {
         self.process.signal(rustix::process::Signal::TERM).expect("it runs");
         while self.process.try_wait().expect("a child").is_none() {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
-        let took = began.elapsed();
+    }
+
+    async fn start_again(&mut self) {
         self.process = KillOnDrop(self.command.spawn().expect("etcd starts"));
         self.serves().await;
-        took
+    }
+
+    /// Restores the only member from its own db file, with the same IDs and a bumped revision.
+    pub(crate) async fn restore(&mut self) {
+        self.stop().await;
+        let (member, restored) = (self.data.path().join("member"), self.data.path().join("restored"));
+        let mut restore = Command::new(etcd_binary("3.7/etcdutl").expect("it comes with etcd"));
+        restore.args(["snapshot", "restore", "--skip-hash-check", "--bump-revision=1000", "--mark-compacted"]);
+        restore.arg(member.join("snap/db")).arg("--data-dir").arg(&restored);
+        for flag in ["--name", "--initial-cluster", "--initial-advertise-peer-urls"] {
+            restore.args(self.command.get_args().skip_while(|arg| *arg != flag).take(2));
+        }
+        assert!(restore.output().expect("etcdutl starts").status.success());
+        std::fs::remove_dir_all(&member).unwrap();
+        std::fs::rename(restored.join("member"), member).unwrap();
+        self.start_again().await;
     }
 
     /// Restarts the member with one more flag.
@@ -105,7 +129,7 @@ impl Cluster {
                 .stdout(Stdio::null())
                 .stderr(Stdio::null());
             let process = KillOnDrop(command.spawn().expect("etcd starts"));
-            cluster.members.push(Etcd { command, process, url, _data: data });
+            cluster.members.push(Etcd { command, process, url, data });
         }
         for member in &mut cluster.members {
             member.serves().await;

@@ -29,7 +29,7 @@ use tokio::{
 
 use crate::{
     client::{Reader, Writer, call, collect, request, with_body},
-    etcd::{Cluster, RELEASES, connect},
+    etcd::{Cluster, Etcd, RELEASES, connect},
     gateways::{connected_gateway, metric_sum, tcp_gateway},
 };
 
@@ -232,6 +232,59 @@ async fn watches_outlive_a_member_that_forgets_their_token_but_not_a_new_passwor
     for (_, responses) in &mut streams {
         assert_eq!(timeout(Duration::from_secs(3), responses.next()).await.expect("the stream ends"), None);
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn after_a_restore_old_tokens_are_refused_and_reads_have_the_new_term() {
+    let Some(mut etcd) = Etcd::start("3.7").await else { return };
+    let direct = connect(&etcd.url).await.unwrap();
+    succeed(&direct, "Auth/RoleAdd", pb::AuthRoleAddRequest { name: "root".into() }).await;
+    let add = pb::AuthUserAddRequest { name: "root".into(), password: "secret".into(), ..Default::default() };
+    succeed(&direct, "Auth/UserAdd", add).await;
+    succeed(&direct, "Auth/UserGrantRole", pb::AuthUserGrantRoleRequest { user: "root".into(), role: "root".into() })
+        .await;
+    for _ in 0..100 {
+        succeed(&direct, "KV/Put", pb::PutRequest { key: "k".into(), ..Default::default() }).await;
+    }
+    succeed(&direct, "Auth/AuthEnable", ()).await;
+    etcd.restart_with("--bcrypt-cost=4").await;
+
+    let root = Credentials { name: "root".into(), password: "secret".into(), password_file: None };
+    let config =
+        Config { mirror: Some(MirrorConfig { user: Some(root), ..MirrorConfig::default() }), ..Config::default() };
+    let (gateway, _, registry) = tcp_gateway(&config, &etcd.url);
+    wait_for_mirror(&registry).await;
+    let api = gateway.api();
+    let log_in = async || {
+        let login = pb::AuthenticateRequest { name: "root".into(), password: "secret".into() };
+        pb::AuthenticateResponse::decode(succeed(&api, "Auth/Authenticate", login).await).unwrap().token
+    };
+    // Both responses begin with the header.
+    let term_of = async |method: &str, token: &str| {
+        let mut request = request(&format!("/etcdserverpb.KV/{method}"), "\n\x01k");
+        request.headers_mut().insert("token", token.parse().unwrap());
+        let response = call(&api, request).await;
+        let message = response.messages.first().ok_or_else(|| response.status().1)?;
+        Ok::<_, String>(pb::CompactionResponse::decode(message.clone()).unwrap().header.unwrap().raft_term)
+    };
+    let old_token = log_in().await;
+    let old_term = term_of("Range", &old_token).await.unwrap();
+
+    etcd.restore().await;
+    let rebuilt = async {
+        while metric_sum(&registry, "forebay_mirror_rebuilds_total", "") == 0.0 {
+            sleep(Duration::from_millis(20)).await;
+        }
+    };
+    timeout(Duration::from_secs(30), rebuilt).await.expect("the gateway notices the compaction");
+    wait_for_mirror(&registry).await;
+    for method in ["Put", "Range"] {
+        assert_eq!(term_of(method, &old_token).await, Err("etcdserver: invalid auth token".to_owned()), "{method}");
+    }
+    let token = log_in().await;
+    let term = term_of("Put", &token).await.unwrap();
+    assert!(term < old_term);
+    assert_eq!(term_of("Range", &token).await, Ok(term));
 }
 
 /// Makes a call that must succeed, and returns its response.

@@ -8,7 +8,7 @@ use forebay_policies::Quota;
 use forebay_proto::{
     Error,
     etcdserverpb::{RangeRequest, RangeResponse, RequestOp, TxnRequest, TxnResponse},
-    methods::{Method, RANGE},
+    methods::{Method, RANGE, TXN},
 };
 use futures::FutureExt as _;
 use http::HeaderMap;
@@ -132,7 +132,7 @@ impl<S: Handler> QuotaCaller<'_, S> {
     pub(super) async fn count_existing(&self, keys: &[&Bytes], revision: i64) -> Result<i64, ReadFailure> {
         let mut reads = RangeReads::new(guard::read_keys(keys, revision));
         while let Some(txn) = reads.next_txn() {
-            reads.add(self.read_as_client(guard::TXN, &txn).await)?;
+            reads.add(self.read_as_client(TXN, &txn).await)?;
         }
         Ok(reads.ranges.iter().map(|range| range.count).sum())
     }
@@ -153,7 +153,7 @@ impl<S: Handler> QuotaCaller<'_, S> {
         let mut reads = RangeReads::new(guard::read_states(budgets));
         let keys: Vec<&Bytes> = budgets.iter().flat_map(|(_, keys)| keys.iter().copied()).collect();
         while let Some(txn) = reads.next_txn() {
-            reads.add(self.read(guard::TXN, &txn, &keys).await)?;
+            reads.add(self.read(TXN, &txn, &keys).await)?;
         }
         let keys: Vec<_> = budgets.iter().map(|(_, keys)| keys.len()).collect();
         Ok(guard::parse_states(reads.ranges, &keys).ok_or_else(invalid_response)?)

@@ -17,7 +17,7 @@ use forebay_proto::{
         request_op::Request,
         response_op::Response,
     },
-    methods::Method,
+    methods::{Method, TXN},
     mvccpb::KeyValue,
 };
 use prost::{Message as _, encoding};
@@ -27,8 +27,6 @@ use super::{
     guard_value::GuardValue,
 };
 use crate::protobuf::{FieldValue, fields, next_field};
-
-pub(super) const TXN: &str = "/etcdserverpb.KV/Txn";
 
 /// Operations that an etcd accepts in a txn by default. Its flag `--max-txn-ops` changes the limit.
 pub(super) const OPS_MAX: usize = 128;

@@ -9,7 +9,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 use forebay_edge::{Response, grpc};
 use forebay_policies::quota::Resource;
-use forebay_proto::{Error, methods::Method};
+use forebay_proto::{
+    Error,
+    methods::{Method, TXN},
+};
 use futures::{FutureExt as _, future::join_all};
 use http::HeaderMap;
 use tokio::{
@@ -237,7 +240,7 @@ async fn send_wrapped(
     txn: Bytes,
     budgets: usize,
 ) -> Result<Attempt, EarlyAnswer> {
-    let response = upstream.call(guard::TXN, txn).await.map_err(Err)?;
+    let response = upstream.call(TXN, txn).await.map_err(Err)?;
     match response::unary_of_any_length(response).await.map_err(Err)? {
         Ok((message, _)) => {
             guard::unwrap(method, &message, budgets).map(Attempt::Decided).ok_or_else(|| Err(invalid_response()))

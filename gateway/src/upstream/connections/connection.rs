@@ -16,6 +16,7 @@ use crate::upstream::{
     Io, OpenedStream,
     config::{KEEPALIVE_MIN, PoolConfig, STREAM_WINDOW},
     endpoint::Endpoint,
+    forward::token_check::TokenCheck,
 };
 
 /// Receive window of the connection. It is as large as possible, so that streams of slow clients cannot use it up and
@@ -36,6 +37,7 @@ pub(crate) struct Connection {
     pub(crate) endpoint: Arc<Endpoint>,
     pub(crate) host: Arc<UpstreamHost>,
     pub(crate) sender: Sender,
+    pub(crate) token_check: TokenCheck,
     /// Number of calls that hold a [`StreamPermit`].
     reserved: AtomicUsize,
     /// The kind of the reserved streams. The first call sets it.
@@ -67,6 +69,7 @@ impl Connection {
         let (sender, driver) = client::connect(io, &settings);
         let connection = Connection {
             host: endpoint.hosts.at(peer),
+            token_check: TokenCheck::new(Arc::clone(&endpoint.highest_token_index)),
             endpoint,
             sender,
             reserved: AtomicUsize::new(0),

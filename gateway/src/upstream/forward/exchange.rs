@@ -21,7 +21,10 @@ use http_body::Frame;
 use tokio::time::{self, Instant};
 use tonic::{Code, Status};
 
-use super::{receive_window::ReceiveWindow, request_head::outbound, unread_responses::UnreadResponse, upload::Upload};
+use super::{
+    receive_window::ReceiveWindow, request_head::outbound, token_check, unread_responses::UnreadResponse,
+    upload::Upload,
+};
 use crate::{
     request::call::{CallFailure, OwnStream, WideWindow},
     response,
@@ -69,6 +72,11 @@ pub(crate) async fn exchange(
     deadline: Option<Instant>,
     mut upload: Upload,
 ) -> Result<Box<Response>, (ExchangeError, Upload)> {
+    if let Some(index) = connection.token_check.doubtful_index(method, head)
+        && token_check::is_from_before_restore(connection, &head.headers, index).await
+    {
+        return Ok(grpc::refuse(Status::from(forebay_proto::Error::InvalidAuthToken)).into());
+    }
     let (began, extensions) = (Instant::now(), &head.extensions);
     if let Some(permit) = permit.as_mut().filter(|_| !method.is_open_ended()) {
         permit.mark_finite();

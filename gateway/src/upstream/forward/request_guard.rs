@@ -13,7 +13,7 @@ use forebay_proto::{
         AlarmRequest, AlarmType, AuthRoleGrantPermissionRequest, RangeRequest, TxnRequest, alarm_request::AlarmAction,
         range_request::SortTarget, request_op,
     },
-    methods::{Method, RANGE},
+    methods::{Method, RANGE, TXN},
     txn_operations,
 };
 use forebay_storage::db::check_name_len;
@@ -36,7 +36,6 @@ const ALARM: &str = "/etcdserverpb.Maintenance/Alarm";
 const GRANT: &str = "/etcdserverpb.Auth/RoleGrantPermission";
 const ROLE_ADD: &str = "/etcdserverpb.Auth/RoleAdd";
 const USER_ADD: &str = "/etcdserverpb.Auth/UserAdd";
-const TXN: &str = "/etcdserverpb.KV/Txn";
 const USER_LIST: &str = "/etcdserverpb.Auth/UserList";
 
 /// Returns whether [`make_harmless`] has to check a call. Nearly all calls are completely buffered and harmless, so

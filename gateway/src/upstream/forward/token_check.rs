@@ -1,0 +1,95 @@
+//! Refuses simple tokens from before a restore, for which etcd would wait.
+//!
+//! A simple token ends in the raft index of its login, and etcd answers only once it has applied that index. A restore
+//! begins the log anew, so calls with an old token hang. A direct client logs in again when its streams break. A
+//! gateway's client keeps its streams, and needs "invalid auth token" instead.
+//!
+//! A restore breaks all connections. So a connection checks only tokens that may be older than itself.
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
+
+use forebay_edge::{Body, grpc};
+use forebay_policies::Rpc;
+use forebay_proto::methods::{Method, TXN};
+use futures::future::{self, BoxFuture, FutureExt as _};
+use http::HeaderMap;
+use tokio::time;
+
+use super::direct_call::{call_requiring_a_leader, send};
+use crate::{
+    own_calls::identity::{CallerIdentity, simple_token_index},
+    upstream::{
+        connections::connection::{Connection, ConnectionSlot},
+        health::stall_check,
+    },
+};
+
+/// How long a near member may take to check a token, before and after it has shown that it is up to date.
+const CHECK_MAX: Duration = Duration::from_millis(300);
+
+/// The indexes of the tokens that one connection must check.
+pub(crate) struct TokenCheck {
+    /// The highest index that the pool has sent.
+    highest_sent: Arc<AtomicU64>,
+    /// That index when the connection was opened.
+    highest_old: u64,
+    /// The highest index for which the member has answered.
+    highest_passed: AtomicU64,
+}
+
+/// Marks the call that checks a token, which is not checked itself.
+#[derive(Clone, Copy)]
+struct CheckingCall;
+
+impl TokenCheck {
+    pub(crate) fn new(highest_sent: Arc<AtomicU64>) -> TokenCheck {
+        let highest_old = highest_sent.load(Ordering::Relaxed);
+        TokenCheck { highest_sent, highest_old, highest_passed: AtomicU64::new(0) }
+    }
+
+    /// Notes the token of a call. Returns its index if the call must wait for [`is_from_before_restore`].
+    pub(super) fn doubtful_index(&self, method: &Method, head: &http::request::Parts) -> Option<u64> {
+        let index = simple_token_index(&head.headers)?;
+        if index > self.highest_sent.load(Ordering::Relaxed) {
+            self.highest_sent.fetch_max(index, Ordering::Relaxed);
+        }
+        let is_doubtful = index <= self.highest_old && index > self.highest_passed.load(Ordering::Relaxed);
+        // Some clients send their old token with the login that replaces it.
+        (is_doubtful && method.rpc != Rpc::Authenticate && head.extensions.get::<CheckingCall>().is_none())
+            .then_some(index)
+    }
+}
+
+/// Returns true if the member is up to date, and still leaves an empty txn with the token unanswered.
+pub(super) fn is_from_before_restore<'a>(
+    connection: &'a Arc<Connection>,
+    metadata: &HeaderMap,
+    index: u64,
+) -> BoxFuture<'a, bool> {
+    let mut call = call_requiring_a_leader(TXN, Body::full(grpc::framed(b"")));
+    call.request.headers_mut().remove(grpc::HAS_LEADER);
+    call.request.extensions_mut().insert(CheckingCall);
+    CallerIdentity::of(metadata).sign(call.request.headers_mut());
+    let answered = async move {
+        if send(ConnectionSlot { connection: Arc::clone(connection), permit: None }, *call).await.is_ok() {
+            connection.token_check.highest_passed.fetch_max(index, Ordering::Relaxed);
+        }
+        false
+    };
+    let overdue = async move {
+        let patience = connection.endpoint.round_trip.extend(CHECK_MAX);
+        time::sleep(patience).await;
+        let is_up_to_date = stall_check::read(&connection.endpoint).await == Some(true);
+        if is_up_to_date {
+            time::sleep(patience).await;
+        }
+        is_up_to_date
+    };
+    future::select(answered.boxed(), overdue.boxed()).map(|first| first.factor_first().0).boxed()
+}
