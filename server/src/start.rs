@@ -412,13 +412,21 @@ fn lacks_data_of_others(state: &StoredState, log: Option<&raft::OpenedLog>, plan
     founders.is_some_and(|founders| founders != 1 && is_unused(founders))
 }
 
+/// Returns true after a restore by etcdctl 3.4, which leaves the backup's members in the db file.
+fn has_members_of_backup(state: &StoredState, log: &raft::OpenedLog) -> bool {
+    let members = &state.membership.members;
+    // Later tools write the new members, which have no client URLs yet. Such a file belongs to another restore.
+    let have_run =
+        history::may_have_stale_members(state) || members.iter().any(|member| !member.client_urls.is_empty());
+    have_run && log.is_restored_for_others(state.applied.index, members)
+}
+
 /// Returns true if the member would continue a db file with the log of another cluster.
 fn would_mix_clusters(config: &Config, state: &StoredState, log: &raft::OpenedLog) -> Result<bool, StartError> {
     let index = state.applied.index;
-    // A restore by etcdctl 3.4 leaves the backup's members in the db file, until the new ones publish themselves. Up to
-    // 3.5, a new cluster can also start from a plain copy of a backup.
-    let is_just_restored = log.is_restored_for_others(index, &state.membership.members)
-        || history::may_have_stale_members(state) && log.founders().is_some();
+    // Up to 3.5, a new cluster can also start from a plain copy of a backup.
+    let is_just_restored =
+        has_members_of_backup(state, log) || history::may_have_stale_members(state) && log.founders().is_some();
     // With this flag, people use a backup as the db file. That is safe if the log adds nothing to it.
     let starts_from_backup = config.force_new_cluster && !log.has_committed_after(index);
     Ok(!is_just_restored && !starts_from_backup && log.is_foreign_to(index, &state.membership.members)?)
@@ -431,9 +439,7 @@ fn repair_members(
     state: &mut StoredState,
     log: &raft::OpenedLog,
 ) -> Result<Vec<BackendOp>, StartError> {
-    // etcdctl 3.4 also restores the backups of later releases, and leaves their members in the file.
-    let may_be_stale = history::may_have_stale_members(state)
-        || log.is_restored_for_others(state.applied.index, &state.membership.members);
+    let may_be_stale = history::may_have_stale_members(state) || has_members_of_backup(state, log);
     // When etcdutl restores a snapshot, it keeps the conf state of the old members, which may be some of the new ones.
     // If the log confirms the conf state, the members are wrong instead.
     state.applied.conf_state.take_if(|stored| {

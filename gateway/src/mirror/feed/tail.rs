@@ -99,6 +99,9 @@ enum StreamEnd {
     Denied(Status),
     /// A limit of the upstream has refused the stream or a watcher. The texts are the label in metrics, and the reason.
     Refused(&'static str, String),
+    /// The watch was ended for a compaction that took nothing from it. A gateway reports a rollback in this way, but
+    /// etcd also does it after it has installed a snapshot.
+    OldCompaction,
     /// No stream can continue.
     Rebuild(FeedError),
 }
@@ -157,6 +160,7 @@ pub(super) async fn follow(
         let reason = match ended {
             StreamEnd::Refused(_, why) if refusals >= REFUSALS_MAX => return FeedError::Refused(why),
             StreamEnd::Rebuild(end) => return end,
+            StreamEnd::OldCompaction => return tail.verify_after_outage().await.err().unwrap_or(FeedError::Compacted),
             StreamEnd::Denied(status) => match tail.log_in_again(status).await {
                 Ok(()) => DENIED,
                 Err(end) => return end,
@@ -434,13 +438,10 @@ impl WatchTail<'_> {
                 self.wants_fragments |= denial(&reason).is_none();
                 return Err(denial(&reason).map_or(StreamEnd::Reopen("cancelled"), StreamEnd::Denied));
             }
-            // Such a compaction takes nothing from this watch. So it is a gateway's way to report a rollback.
-            Err(WatchError::Compacted(revision)) if revision <= self.mirror.revision() + 1 => {
-                return Err(FeedError::Rollback(Rollback::Revision).into());
-            }
             Err(WatchError::Compacted(revision)) => {
                 self.mirror.set_compacted(revision);
-                return Err(FeedError::Compacted.into());
+                let is_behind_mirror = revision <= self.mirror.revision() + 1;
+                return Err(if is_behind_mirror { StreamEnd::OldCompaction } else { FeedError::Compacted.into() });
             }
             Err(WatchError::Fault(ProtocolViolation::Cluster)) => {
                 return Err(FeedError::Rollback(Rollback::Cluster).into());

@@ -39,10 +39,16 @@ pub(crate) async fn send(
         .or_else(|(end, _)| end.without_retry())
 }
 
-/// Creates a call of the gateway's own that a member refuses, or ends, while it has no leader.
-pub(crate) fn call_requiring_a_leader(path: &'static str, body: Body) -> Box<Call> {
+/// Creates a call of the gateway's own.
+pub(super) fn own_call(path: &'static str, body: Body) -> Box<Call> {
     let mut request: Request = http::Request::post(path).body(body).expect("a method's path is a URI");
     request.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
-    request.headers_mut().insert(grpc::HAS_LEADER, HeaderValue::from_static("true"));
     Call::new(Method::find(path), None, None, request)
+}
+
+/// Creates a call of the gateway's own that a member refuses, or ends, while it has no leader.
+pub(crate) fn call_requiring_a_leader(path: &'static str, body: Body) -> Box<Call> {
+    let mut call = own_call(path, body);
+    call.request.headers_mut().insert(grpc::HAS_LEADER, HeaderValue::from_static("true"));
+    call
 }

@@ -73,7 +73,7 @@ pub(crate) async fn exchange(
     mut upload: Upload,
 ) -> Result<Box<Response>, (ExchangeError, Upload)> {
     if let Some(index) = connection.token_check.doubtful_index(method, head)
-        && token_check::is_from_before_restore(connection, &head.headers, index).await
+        && token_check::is_from_before_restore(connection, method, index).await
     {
         return Ok(grpc::refuse(Status::from(forebay_proto::Error::InvalidAuthToken)).into());
     }

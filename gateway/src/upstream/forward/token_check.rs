@@ -16,21 +16,21 @@ use std::{
 
 use forebay_edge::{Body, grpc};
 use forebay_policies::Rpc;
-use forebay_proto::methods::{Method, TXN};
+use forebay_proto::methods::{LEASE_KEEP_ALIVE, Method, TXN};
 use futures::future::{self, BoxFuture, FutureExt as _};
-use http::HeaderMap;
+use http::HeaderValue;
 use tokio::time;
 
-use super::direct_call::{call_requiring_a_leader, send};
+use super::direct_call::{own_call, send};
 use crate::{
-    own_calls::identity::{CallerIdentity, simple_token_index},
+    own_calls::identity::{TOKEN, simple_token_index},
     upstream::{
         connections::connection::{Connection, ConnectionSlot},
         health::stall_check,
     },
 };
 
-/// How long a near member may take to check a token, before and after it has shown that it is up to date.
+/// How long a near member may take to check a token.
 const CHECK_MAX: Duration = Duration::from_millis(300);
 
 /// The indexes of the tokens that one connection must check.
@@ -66,18 +66,16 @@ impl TokenCheck {
     }
 }
 
-/// Returns true if the member is up to date, and still leaves an empty txn with the token unanswered.
+/// Returns true if the member is up to date and answers for index 0, but not for the token's index.
 pub(super) fn is_from_before_restore<'a>(
     connection: &'a Arc<Connection>,
-    metadata: &HeaderMap,
+    method: &Method,
     index: u64,
 ) -> BoxFuture<'a, bool> {
-    let mut call = call_requiring_a_leader(TXN, Body::full(grpc::framed(b"")));
-    call.request.headers_mut().remove(grpc::HAS_LEADER);
-    call.request.extensions_mut().insert(CheckingCall);
-    CallerIdentity::of(metadata).sign(call.request.headers_mut());
+    // Older releases renew leases with any token, and must go on with that.
+    let path = if method.is_keep_alive() { LEASE_KEEP_ALIVE } else { TXN };
     let answered = async move {
-        if send(ConnectionSlot { connection: Arc::clone(connection), permit: None }, *call).await.is_ok() {
+        if is_answered(connection, path, index).await && path == TXN {
             connection.token_check.highest_passed.fetch_max(index, Ordering::Relaxed);
         }
         false
@@ -85,11 +83,22 @@ pub(super) fn is_from_before_restore<'a>(
     let overdue = async move {
         let patience = connection.endpoint.round_trip.extend(CHECK_MAX);
         time::sleep(patience).await;
-        let is_up_to_date = stall_check::read(&connection.endpoint).await == Some(true);
-        if is_up_to_date {
+        let is_working = stall_check::read(&connection.endpoint).await == Some(true)
+            && time::timeout(patience, is_answered(connection, path, 0)).await == Ok(true);
+        if is_working {
             time::sleep(patience).await;
         }
-        is_up_to_date
+        is_working
     };
     future::select(answered.boxed(), overdue.boxed()).map(|first| first.factor_first().0).boxed()
+}
+
+/// Sends an empty request with a made-up token. etcd waits for the index before it finds that the token is unknown, and
+/// does no other work for it.
+async fn is_answered(connection: &Arc<Connection>, path: &'static str, index: u64) -> bool {
+    let token = HeaderValue::try_from(format!("forebay-check.{index}")).expect("it is ASCII");
+    let mut call = own_call(path, Body::full(grpc::framed(b"")));
+    call.request.headers_mut().insert(TOKEN, token);
+    call.request.extensions_mut().insert(CheckingCall);
+    send(ConnectionSlot { connection: Arc::clone(connection), permit: None }, *call).await.is_ok()
 }

@@ -170,11 +170,18 @@ async fn b40_a_watcher_that_resumes_after_a_rollback_ends_as_compacted() {
 
 #[tokio::test(start_paused = true)]
 async fn b40_a_rollback_that_an_upstream_gateway_reports_reaches_the_watchers() {
-    let setup = Setup::new().await;
-    let mut stream = setup.watch_all().await;
-    setup.etcd.purge_watchers();
-    assert!(stream.next().await.canceled);
-    assert_eq!(setup.metric("forebay_mirror_rebuilds_total", "revision"), 1.0);
+    for is_restored in [false, true] {
+        let setup = Setup::new().await;
+        let mut stream = setup.watch_all().await;
+        setup.etcd.purge_watchers();
+        if is_restored {
+            setup.etcd.falsify("k", "restored");
+        }
+        sleep(Duration::from_secs(1)).await;
+        setup.etcd.put("other", "1");
+        assert_eq!(stream.next().await.canceled, is_restored);
+        assert_eq!(setup.metric("forebay_mirror_rebuilds_total", "revision"), f64::from(is_restored));
+    }
 }
 
 #[tokio::test(start_paused = true)]
