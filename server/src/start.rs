@@ -136,7 +136,7 @@ async fn start_from_files(
         return Err(StartError::NothingToForce(config.data_dir));
     }
     let (task_config, task_memory) = (config.clone(), memory.clone());
-    let (log, db, state, repairs, version_changed_at, has_v2_keys) = blocking(move || {
+    let (log, db, state, version_changed_at, has_v2_keys) = blocking(move || {
         let mut log = match log {
             Some(log) => log,
             None => raft::OpenedLog::open(raft_config(&task_config, &task_memory), &dir, bootstrap.as_ref(), None)?,
@@ -146,6 +146,8 @@ async fn start_from_files(
             return Err(StartError::ForeignLog { log: task_config.wal_path(), db: db.path().to_owned() });
         }
         let repairs = repair_members(&task_config, &mut state, &log)?;
+        // Once the log has moved on, a db file with other members counts as that of another cluster.
+        files::write_repairs(&db, &repairs, &state)?;
         log.catch_up_with_db(&state.applied, state.term, &state.membership)?;
         if task_config.force_new_cluster {
             revision_bump::check(task_config.force_new_cluster_bump_amount, &state, &log)?;
@@ -163,7 +165,7 @@ async fn start_from_files(
             log.postpone_snapshot(state.applied.index);
         }
         let version_changed_at = if has_other_version && !has_v2_keys { state.applied.index } else { 0 };
-        Ok((log, db, state, repairs, version_changed_at, has_v2_keys))
+        Ok((log, db, state, version_changed_at, has_v2_keys))
     })
     .await?;
     if has_v2_keys && !std::mem::replace(&mut config.hold_cluster_version, true) {
@@ -259,7 +261,6 @@ async fn start_from_files(
         alarms: state.alarms,
         membership: state.membership,
         downgrade: state.downgrade,
-        repairs,
         version_changed_at,
     };
     let replica = Replica {

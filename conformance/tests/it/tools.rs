@@ -34,6 +34,7 @@ tests! {
     Light etcds_snapshots_are_restored_by_either_side =
         within(restore_snapshots(TargetKind::Etcd(Release::V3_7), &RESTORE_CASES));
     Light snapshots_of_etcd_3_5_are_restored_by_either_side;
+    Light the_db_file_of_one_restore_is_refused_with_the_log_of_another = within(mix_two_restores());
     Heavy a_snapshot_under_load_is_consistent = within(saved_while_written());
 }
 
@@ -238,6 +239,27 @@ async fn restore_snapshots(from: TargetKind, cases: &[RestoreCase]) -> anyhow::R
         }
         content::write(&restored, "after").await?;
     }
+    Ok(())
+}
+
+async fn mix_two_restores() -> anyhow::Result<()> {
+    let [_, ours] = tools()?.etcdutl;
+    let target = Target::start(TargetKind::Server, &[]).await?;
+    let file = target.scratch().join("snapshot.db").display().to_string();
+    ours.run(&["snapshot", "save", &file, "--endpoints", &target.url()])?;
+    let restore = |dir: &Path, token: &str| {
+        let dir = dir.display().to_string();
+        ours.run(&["snapshot", "restore", &file, "--data-dir", &dir, "--initial-cluster-token", token])
+    };
+    let other = target.scratch().join("other");
+    restore(&other, "other")?;
+    let mix = |data_dir: &Path, _: &str| {
+        restore(data_dir, "own")?;
+        std::fs::copy(other.join("member/snap/db"), data_dir.join("member/snap/db"))?;
+        Ok(())
+    };
+    let refusal = Target::start_prepared(TargetKind::Server, &[], &mix).await.map(drop).expect_err("it is refused");
+    assert!(format!("{refusal:#}").contains("belong to different clusters"), "{refusal:#}");
     Ok(())
 }
 

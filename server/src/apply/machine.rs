@@ -73,8 +73,6 @@ pub struct RestoredState {
     pub membership: Membership,
     /// The target version of the downgrade in progress, if there is one.
     pub downgrade: Option<String>,
-    /// Repairs of the restored state that must be written to the db file.
-    pub repairs: Vec<BackendOp>,
     /// An index after a change of the cluster version that no snapshot covers yet, or 0.
     pub version_changed_at: u64,
 }
@@ -88,8 +86,7 @@ impl ReplicatedState {
         metrics: ApplyMetrics,
         quotas: Arc<Quotas>,
     ) -> ReplicatedState {
-        let RestoredState { keyspace, lessor, auth, alarms, membership, downgrade, repairs: ops, version_changed_at } =
-            restored;
+        let RestoredState { keyspace, lessor, auth, alarms, membership, downgrade, version_changed_at } = restored;
         let machine = ReplicatedState {
             keyspace,
             lessor,
@@ -101,7 +98,7 @@ impl ReplicatedState {
             metrics,
             quotas,
             downgrade,
-            ops,
+            ops: Vec::new(),
             version_changed_at,
         };
         machine.publish_cluster_state();

@@ -12,6 +12,7 @@ use forebay_storage::{
 
 use super::{
     load,
+    ops::{self, BackendOp},
     state::{StateError, StoredState, must_have_all_buckets},
 };
 use crate::{config::Config, maintenance::memory::MemoryLimit, peer, start::error::StartError};
@@ -38,6 +39,16 @@ pub(crate) fn open(
         StoredState::read(&db.begin_read(), keys, config.lease_rules()).map_err(|error| unreadable(path, error))?;
     reach(Point::StartOpened);
     Ok((db, state))
+}
+
+/// Commits repairs of the stored state, before the member runs.
+pub(crate) fn write_repairs(db: &Db, repairs: &[BackendOp], state: &StoredState) -> db::Result<()> {
+    if repairs.is_empty() {
+        return Ok(());
+    }
+    let mut txn = db.begin_write()?;
+    ops::write(&mut txn, repairs, state.applied.index, state.term)?;
+    txn.commit()
 }
 
 /// Defragments the file if this frees at least `threshold` bytes.

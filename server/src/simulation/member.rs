@@ -242,7 +242,6 @@ impl Machine {
             alarms: state.alarms,
             membership: state.membership,
             downgrade: state.downgrade,
-            repairs: Vec::new(),
             version_changed_at: 0,
         };
         let replica = Replica {

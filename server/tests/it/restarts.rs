@@ -545,8 +545,12 @@ async fn a_new_cluster_starts_from_a_copied_db_file_of_3_5() {
     old.member.stop().await;
     std::fs::remove_dir_all(old.path().join("member/wal")).unwrap();
     set_cluster_version(old.path(), "3.5.0");
-    let new = old.restart_with(|config| config.initial_cluster_token = "new".into()).await;
+    let without_commits = |config: &mut Config| {
+        (config.initial_cluster_token, config.backend_batch_interval) = ("new".into(), Duration::from_secs(3600));
+    };
+    let new = old.restart_with(without_commits).await;
     new.put(put("b", "1")).await.unwrap();
+    assert_eq!(new.crashed().await.everything().await.len(), 2);
     assert_eq!(new.restart().await.everything().await.len(), 2);
 }
 
