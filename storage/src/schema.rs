@@ -159,7 +159,7 @@ pub fn scheduled_compaction(revision: i64) -> Value {
     Value::new(META, SCHEDULED_COMPACTION, &*RevisionKey::new(revision, 0, false))
 }
 
-/// Adds to a revision, unless too few would be left. The rest lasts for two thousand years at a million writes a second.
+/// Adds to a revision. Returns `None` if the rest would not last two thousand years at a million writes a second.
 pub fn bumped_revision(revision: i64, amount: u64) -> Option<i64> {
     revision.checked_add_unsigned(amount).filter(|bumped| *bumped <= i64::MAX - (1 << 56))
 }
