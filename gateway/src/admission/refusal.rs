@@ -3,6 +3,8 @@
 //! The status is RESOURCE_EXHAUSTED with etcd's own text, because clientv3 does not retry it. Other clients can read
 //! more: `google.rpc.RetryInfo` and `QuotaFailure` in the status details, the pushback header of gRPC's retry design,
 //! and the name of the rule. The response says nothing about other clients.
+//!
+//! Only a write that is refused during a stall gets UNAVAILABLE, so that its client does retry.
 
 use std::time::Duration;
 

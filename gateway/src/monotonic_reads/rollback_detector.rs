@@ -4,7 +4,7 @@
 //! be below one that was known when the read began. Otherwise, the upstream was restored from a snapshot or is another
 //! cluster, and everything that was learnt from it is invalid.
 //!
-//! Terms are not compared. An isolated member may have reported a term in which there never was a leader.
+//! A lower term is no rollback. An isolated member may have reported a term in which there never was a leader.
 
 use std::time::Duration;
 
@@ -147,7 +147,7 @@ impl RollbackDetector {
     }
 
     /// Returns the header fields for responses from the mirror. They name the member that was seen first, so that
-    /// clients always see the same one, and the highest term.
+    /// clients always see the same one, and the highest term that no quorum has corrected.
     pub(crate) fn header(&self) -> HeaderBase {
         let UpstreamPosition { cluster_id, member_id, term, .. } = self.position();
         HeaderBase { cluster_id, member_id, raft_term: term }

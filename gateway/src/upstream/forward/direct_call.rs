@@ -40,7 +40,7 @@ pub(crate) async fn send(
 }
 
 /// Creates a call of the gateway's own.
-pub(super) fn own_call(path: &'static str, body: Body) -> Box<Call> {
+pub(crate) fn own_call(path: &'static str, body: Body) -> Box<Call> {
     let mut request: Request = http::Request::post(path).body(body).expect("a method's path is a URI");
     request.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
     Call::new(Method::find(path), None, None, request)

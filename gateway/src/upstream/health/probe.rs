@@ -14,7 +14,7 @@ use forebay_proto::{
         WatchResponse, watch_request::RequestUnion,
     },
     health::{HealthCheckRequest, HealthCheckResponse, health_check_response::ServingStatus},
-    methods::{HEALTH_CHECK, Method, RANGE, STATUS, WATCH},
+    methods::{HEALTH_CHECK, RANGE, STATUS, WATCH},
 };
 use prost::Message;
 use tokio::time::Instant;
@@ -24,11 +24,13 @@ use super::{EndpointHealth, EndpointRank};
 use crate::{
     clock::upstream_timeout,
     gateway_id::{LOOP, VIA},
+    request::call::Call,
     response::{self, ResponsePart, ResponseReader},
     upstream::{
         connections::connection::Connection,
         forward::{
             BAD_GATEWAYS_MAX,
+            direct_call::{call_requiring_a_leader, own_call},
             exchange::{ExchangeError, exchange},
             upload::Upload,
         },
@@ -126,14 +128,9 @@ async fn call(
     message: &impl Message,
     via: &http::HeaderValue,
 ) -> Result<Box<Response>, Status> {
-    let method = Method::find(path);
-    let mut request = http::Request::post(path).body(()).expect("a method's path is a URI");
-    let headers = request.headers_mut();
-    headers.insert(VIA, via.clone());
-    if path == RANGE {
-        headers.insert(grpc::HAS_LEADER, http::HeaderValue::from_static("true"));
-    }
-    headers.insert(http::header::CONTENT_TYPE, http::HeaderValue::from_static("application/grpc"));
+    let new_call = if path == RANGE { call_requiring_a_leader } else { own_call };
+    let Call { method, mut request, .. } = *new_call(path, Body::empty());
+    request.headers_mut().insert(VIA, via.clone());
     let (head, mut attempts) = (request.into_parts().0, 1);
     let response = loop {
         let upload = Upload::new(method, Body::full(grpc::encode(message)), usize::MAX >> 1);
