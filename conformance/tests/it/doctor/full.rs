@@ -10,7 +10,7 @@ use forebay_conformance::{
     target::{Target, TargetKind, require},
 };
 use forebay_proto::etcdserverpb::{
-    CompactionRequest, DeleteRangeRequest, PutRequest, StatusRequest, kv_client::KvClient,
+    CompactionRequest, DeleteRangeRequest, HashRequest, PutRequest, StatusRequest, kv_client::KvClient,
     maintenance_client::MaintenanceClient,
 };
 use tonic::transport::Channel;
@@ -48,12 +48,13 @@ async fn low_space_is_reported_before_it_runs_out() -> anyhow::Result<()> {
     for kind in KINDS {
         let target = Target::start(kind, &["--quota-backend-bytes", "8000000"]).await.unwrap();
         let endpoint = format!("--endpoints={}", target.client);
-        let mut kv = KvClient::new(session::connect(&target).await.unwrap());
+        let channel = session::connect(&target).await.unwrap();
+        let (mut kv, mut maintenance) = (KvClient::new(channel.clone()), MaintenanceClient::new(channel));
         examine(&[&endpoint]).unwrap().expect("space", "PASS", "7.6MiB").unwrap();
         for number in 0.. {
             put(&mut kv, number, 200_000).await;
-            // The reported size grows only after the backend commit.
-            tokio::time::sleep(std::time::Duration::from_millis(120)).await;
+            // The reported size grows only after a backend commit, which a hash waits for.
+            maintenance.hash(HashRequest {}).await?;
             let examined = examine(&[&endpoint]).unwrap();
             if examined.expect("space", "PASS", "").is_err() {
                 examined.expect("space", "WARN", "(8").unwrap();
