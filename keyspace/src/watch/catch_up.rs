@@ -84,9 +84,11 @@ impl PartialResponse {
     }
 
     /// Adds the events of the next slice.
-    pub(super) fn add(&mut self, slice: &HistorySlice) {
-        let change = |&(batch, at): &(u32, u32)| slice.batches[batch as usize].changes[at as usize].clone();
-        self.changes.extend(slice.watched.iter().map(change));
+    ///
+    /// Previous versions are looked up now, because that may need a change that the filter leaves out.
+    pub(super) fn add(&mut self, slice: &HistorySlice, filter: EventFilter<'_>) {
+        let change = |event: Event<'_>| Change { version: event.version.clone(), prev: event.prev.cloned() };
+        self.changes.extend(slice.events(filter).map(change));
         (self.revisions, self.record_bytes) = (slice.revisions, slice.record_bytes);
         (self.next, self.compacted) = (slice.next, slice.compacted);
     }

@@ -194,7 +194,7 @@ impl WatchStream {
         // A mirror may not have reached the revision at which the watcher was created.
         if slice.may_wait(partial.as_deref()) && slice.next <= watcher.created_at.min(history.revision()) {
             let mut partial = partial.unwrap_or_default();
-            partial.add(&slice);
+            partial.add(&slice, watcher.filter(|| slice.compacted));
             (watcher.sync, watcher.partial) = (SyncState::Unsynced { entry, next: partial.first() }, Some(partial));
             self.reading.push_back(handle);
             return work;

@@ -135,6 +135,21 @@ fn b05_only_revisions_with_events_count_towards_the_thousand_of_a_response() {
 }
 
 #[test]
+fn b19_a_waiting_delete_keeps_the_previous_value_from_before_its_revision() {
+    let world = World::new();
+    world.put("w", "old");
+    world.txn(&[put("w", "new"), Op::Delete("w")]);
+    world.txn(&[put("w", "short-lived"), Op::Delete("w")]);
+    for _ in 0..3000 {
+        world.put("other", "");
+    }
+    let mut client = world.open();
+    let filters = vec![FilterType::Noput as i32];
+    client.watch(WatchCreateRequest { start_revision: 1, prev_kv: true, filters, ..on_key("w") });
+    assert_eq!(client.shown(), ["0@3004 -w@3(was old) -w@4"]);
+}
+
+#[test]
 fn events_that_were_read_before_a_compaction_are_sent() {
     for (compacted, then) in [(4, "0@200004 w=v@100004(was v)"), (100_000, "0@0 canceled compacted=100000")] {
         let (world, _) = with_sparse_events(2, 100_000);
