@@ -7,9 +7,10 @@ use std::{
 };
 
 use bytes::Bytes;
-use futures::{Stream, future::BoxFuture};
+use futures::{Stream, StreamExt as _, future::BoxFuture, stream};
 use http::HeaderMap;
 use http_body::{Frame, SizeHint};
+use http_body_util::{BodyStream, StreamBody};
 use tonic::{Code, Status};
 
 use crate::{
@@ -257,6 +258,14 @@ impl Body {
         B::Error: Into<BoxError>,
     {
         Body::of(BodyKind::Boxed(Box::pin(http_body_util::BodyExt::map_err(body, Into::into))))
+    }
+
+    /// Returns a frame that was taken from this streamed body, so that it comes first again.
+    pub(crate) fn put_back(self, first: Option<Result<Frame<Bytes>, BoxError>>) -> Body {
+        match first {
+            Some(first) => Body::new(StreamBody::new(stream::iter([first]).chain(BodyStream::new(self)))),
+            None => self,
+        }
     }
 
     /// Ends a gRPC response with the status of `end` as soon as it resolves, even in the middle of the response.

@@ -3,6 +3,7 @@
 //! tonic's codecs would encode each response into another buffer. Our responses are already encoded (see `keyspace`),
 //! so they are only framed here. Limits and error texts are those of grpc-go, because etcd's clients know them.
 
+mod delayed_head;
 mod go_framing;
 mod inflate;
 mod messages;

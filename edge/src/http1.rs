@@ -126,7 +126,7 @@ where
         if !may_half_close && futures::poll!(std::future::poll_fn(|cx| input.poll_end(cx))).is_ready() {
             return Err(client_closed());
         }
-        let exchange = Arc::new(OpenExchange::new(input, is_expecting));
+        let exchange = Arc::new(OpenExchange::new(input, is_expecting && whole.is_none()));
         let body = match whole {
             Some(data) if data.is_empty() => Body::empty(),
             Some(data) => Body::full(data),

@@ -15,7 +15,7 @@ use http::{HeaderMap, HeaderValue, header::CONTENT_TYPE};
 use http_body::Frame;
 use http_body_util::BodyExt as _;
 
-use super::{MESSAGE, MessageScanner, field};
+use super::{MESSAGE, MessageScanner, delayed_head, field};
 use crate::{Api, Body, BoxError, Request, Response};
 
 const OBSERVE: &str = "/v3electionpb.Election/Observe";
@@ -23,17 +23,18 @@ const OBSERVE: &str = "/v3electionpb.Election/Observe";
 /// Calls `api`, and frames the response as grpc-go does if the client may need that.
 pub fn call_with_go_framing(api: &Api, request: Request) -> BoxFuture<'_, Response> {
     if field(request.headers(), &CONTENT_TYPE).is_none_or(|given| given != "application/grpc+proto") {
-        return api.call(request);
+        return delayed_head::call(api, request);
     }
     let delays_head = request.uri().path() == OBSERVE;
     Box::pin(async move {
-        let (head, mut body) = api.call(request).await.into_parts();
+        let (head, mut body) = delayed_head::call(api, request).await.into_parts();
         // A body that is ready has one message. It stays as it is, so that the listener still counts its memory.
         if body.edit_trailers_if_ready(add_status_text) {
             return Response::from_parts(head, body);
         }
         let first = if delays_head { body.frame().await } else { None };
-        let body = MessagePerFrame { body, first, rest: Bytes::new(), scanner: MessageScanner::default() };
+        let body =
+            MessagePerFrame { body: body.put_back(first), rest: Bytes::new(), scanner: MessageScanner::default() };
         Response::from_parts(head, Body::new(body))
     })
 }
@@ -44,8 +45,6 @@ fn add_status_text(trailers: &mut HeaderMap) {
 
 struct MessagePerFrame {
     body: Body,
-    /// A frame that was taken from `body` before the response began.
-    first: Option<Result<Frame<Bytes>, BoxError>>,
     /// Data of `body` that is not sent yet.
     rest: Bytes,
     scanner: MessageScanner,
@@ -56,10 +55,9 @@ impl http_body::Body for MessagePerFrame {
     type Error = BoxError;
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
-        let MessagePerFrame { body, first, rest, scanner } = &mut *self;
+        let MessagePerFrame { body, rest, scanner } = &mut *self;
         if rest.is_empty() {
-            let next = if first.is_some() { first.take() } else { ready!(Pin::new(body).poll_frame(cx)) };
-            let Some(mut frame) = next.transpose()? else { return Poll::Ready(None) };
+            let Some(mut frame) = ready!(Pin::new(body).poll_frame(cx)).transpose()? else { return Poll::Ready(None) };
             frame.trailers_mut().into_iter().for_each(add_status_text);
             match frame.into_data() {
                 Ok(data) => *rest = data,
@@ -73,7 +71,7 @@ impl http_body::Body for MessagePerFrame {
     }
 
     fn is_end_stream(&self) -> bool {
-        self.first.is_none() && self.rest.is_empty() && self.body.is_end_stream()
+        self.rest.is_empty() && self.body.is_end_stream()
     }
 }
 

@@ -207,6 +207,10 @@ async fn continue_is_sent_only_if_the_handler_reads_the_body() {
     assert_eq!(until(&mut client, "\r\n\r\n").await, "HTTP/1.1 100 Continue\r\n\r\n");
     client.write_all(b"hi").await.unwrap();
     until(&mut client, "\r\n\r\nhi").await;
+    // A client need not wait.
+    client.write_all((request("/") + "ho").as_bytes()).await.unwrap();
+    let said = until(&mut client, "\r\n\r\nho").await;
+    assert!(!said.contains("connection: close"), "{said}");
     client.write_all(request("/refused").as_bytes()).await.unwrap();
     let said = until(&mut client, "no").await;
     assert!(said.starts_with("HTTP/1.1 403 Forbidden\r\n") && said.contains("connection: close\r\n"), "{said}");
