@@ -153,7 +153,7 @@ impl ResponseRevision {
                 }
                 _ => ResponseRevision::Present,
             },
-            (Rpc::Txn, _) if writes(call) => ResponseRevision::Present,
+            (Rpc::Txn, _) if call.writes() => ResponseRevision::Present,
             (Rpc::Txn, _) => match TxnRequest::decode(call.message.clone()) {
                 Ok(txn) if txn.success.is_empty() && txn.failure.is_empty() => ResponseRevision::to_compares(txn),
                 Ok(txn) if eval::is_serializable(&txn) => {
@@ -177,12 +177,6 @@ impl ResponseRevision {
         let failure = vec![RequestOp { request: Some(Request::RequestRange(count)) }];
         ResponseRevision::Compares(TxnRequest { failure, ..txn }.encode_to_vec().into())
     }
-}
-
-/// Returns whether a call is known to write. Most txns do.
-fn writes(call: &Call) -> bool {
-    let summary = call.admitted.as_ref().and_then(|admitted| admitted.summary.as_ref());
-    summary.is_some_and(|summary| summary.writes_max() > 0)
 }
 
 /// Makes every range of a txn linearizable.

@@ -38,6 +38,12 @@ impl Call {
         let message = request.body().message(usize::MAX).unwrap_or_default();
         Box::new(Call { method, arrived_at: Instant::now(), deadline, admitted, message, request })
     }
+
+    /// Returns true if the call is known to write. Most txns do.
+    pub(crate) fn writes(&self) -> bool {
+        let summary = self.admitted.as_ref().and_then(|admitted| admitted.summary.as_ref());
+        summary.is_some_and(|summary| summary.writes_max() > 0)
+    }
 }
 
 /// Reads the path and the deadline of a request.

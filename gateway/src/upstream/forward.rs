@@ -47,7 +47,7 @@ use super::{
     EndpointRank, Pool,
     connections::{StreamUnavailable, connection::ConnectionSlot},
     endpoint::Endpoint,
-    health::stall_check,
+    health::{stall_check, write_silence},
 };
 use crate::{
     own_calls::identity::CallerIdentity,
@@ -94,6 +94,7 @@ impl Pool {
         if pool.leader_transfer.may_be_running() {
             pool.leader_transfer.finished().boxed().await;
         }
+        let is_write = write_silence::waits_for_log(&call);
         let (head, body) = call.request.into_parts();
         let mut upload = Upload::new(method, body, pool.message_bytes_max);
         if method.shape != Shape::Duplex {
@@ -147,7 +148,6 @@ impl Pool {
                 }
             } else {
                 let ConnectionSlot { connection, permit } = slot;
-                let is_write = method.rpc.is_one_proposal();
                 let _pending = is_write.then(|| pool.write_silence.begin_write());
                 if is_write && stall_check::record_write(&connection.endpoint) {
                     stall_check::begin(&connection.endpoint, &pool.endpoints.load());
@@ -227,13 +227,13 @@ impl Pool {
     }
 
     /// Returns whether the call may be sent to more than one member. Behind a load balancer, that holds only for the
-    /// gateway's own calls.
+    /// gateway's own calls and for lists of leases.
     fn may_hedge(&self, method: &Method, is_own: impl FnOnce() -> bool) -> bool {
         let is_harmless =
             method.effect == Effect::Read && method.shape == Shape::Unary && method.scope == Scope::Cluster;
         is_harmless
             && match &self.0.endpoints.load()[..] {
-                [only] => only.hidden_members.are_several() && is_own(),
+                [only] => only.hidden_members.are_several() && (method.rpc == Rpc::LeaseLeases || is_own()),
                 endpoints => endpoints.len() > 1,
             }
     }

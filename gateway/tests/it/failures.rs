@@ -11,10 +11,14 @@ use std::{
 
 use forebay_gateway::Config;
 use forebay_policies::recording::RecordedOutcome;
-use forebay_proto::methods::RANGE;
+use forebay_proto::{
+    etcdserverpb::{PutRequest, RangeRequest, RequestOp, TxnRequest, request_op},
+    methods::{RANGE, TXN},
+};
 use futures::future::join_all;
 use h2::Reason;
 use http_body_util::BodyExt as _;
+use prost::Message as _;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::{
@@ -25,6 +29,7 @@ use crate::{
     local_member::MemberWithOutages,
 };
 
+pub(crate) const LEASES: &str = "/etcdserverpb.Lease/LeaseLeases";
 const UNAVAILABLE: i32 = 14;
 const TIMED_OUT: &str = "etcdserver: request timed out";
 const CONNECTION_LOST: &str = "etcdserver: request timed out, possibly due to connection lost";
@@ -456,8 +461,60 @@ async fn writes_that_get_no_seat_while_the_only_member_is_stalled_may_be_retried
 }
 
 #[tokio::test(start_paused = true)]
+async fn serializable_txns_do_not_hide_a_stall() {
+    let setup = Setup::new(1).await;
+    let api = setup.gateway.api();
+    // Long writes have seats of their own, so others are left for the txns.
+    let put = PutRequest { key: "k".into(), value: vec![0; 200 << 10].into(), ..Default::default() }.encode_to_vec();
+    let burst = join_all((0..30).map(|_| call(&api, request(PUT, put.clone()))));
+    (0..30).for_each(|_| _ = setup.fakes[0].then(FakeAction::Slow(Duration::from_secs(6), "done")));
+    let reads = async {
+        sleep(Duration::from_millis(50)).await;
+        setup.fakes[0].forget();
+        let read = RangeRequest { key: "k".into(), serializable: true, ..Default::default() };
+        let read = RequestOp { request: Some(request_op::Request::RequestRange(read)) };
+        let txn = TxnRequest { success: vec![read], ..Default::default() }.encode_to_vec();
+        for _ in 0..50 {
+            sleep(Duration::from_millis(100)).await;
+            assert_eq!(call(&api, request(TXN, txn.clone())).await.status().0, 0);
+        }
+    };
+    let (puts, ()) = tokio::join!(burst, reads);
+    assert_eq!(BTreeSet::from_iter(puts.iter().map(|put| put.status().0)), [0, UNAVAILABLE].into());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_token_is_refused_only_if_its_check_hangs_again_while_the_member_works() {
+    let setup = Setup::new(1).await;
+    let put = async || {
+        let mut put = request(PUT, "");
+        put.headers_mut().insert("token", "abc.7".parse().unwrap());
+        call(&setup.gateway.api(), put).await.status().0
+    };
+    assert_eq!(put().await, 0);
+    for (second_check, code) in [(FakeAction::Stall, 16), (FakeAction::Answer(""), 0)] {
+        setup.fakes[0].set_up(false);
+        sleep(Duration::from_millis(100)).await;
+        setup.fakes[0].set_up(true);
+        setup.all_connected().await;
+        // The first check, the read, and the check of index 0.
+        setup.fakes[0].then(FakeAction::Stall).then(FakeAction::Answer("")).then(FakeAction::Answer(""));
+        setup.fakes[0].then(second_check);
+        assert_eq!(put().await, code);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_member_without_a_quorum_lists_the_leases_before_the_deadline() {
+    let setup = Setup::new(2).await;
+    setup.fakes.iter().for_each(|fake| _ = fake.then(FakeAction::Stall));
+    let mut list = request(LEASES, "");
+    list.headers_mut().insert("grpc-timeout", "200m".parse().unwrap());
+    assert_eq!(call(&setup.gateway.api(), list).await.status().0, 0);
+}
+
+#[tokio::test(start_paused = true)]
 async fn b45_a_member_catches_up_before_it_lists_the_leases() {
-    const LEASES: &str = "/etcdserverpb.Lease/LeaseLeases";
     let setup = Setup::new(2).await;
     setup.fakes.iter().for_each(|fake| _ = fake.then(FakeAction::Slow(Duration::from_millis(20), "")));
     let began = Instant::now();

@@ -24,6 +24,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::{
     client::{CallResult, PUT, call, echoed_watch, request},
+    failures::LEASES,
     fake::{FakeAction, FakeMember, Setup},
     gateways::remote_gateway,
 };
@@ -75,6 +76,18 @@ async fn streams_leave_a_member_without_a_leader_only_if_another_has_one() {
     members[..2].iter().for_each(|member| member.set_status(|status| status.leader = 1));
     let ended = timeout(Duration::from_secs(4), watch.next()).await.expect("it ends");
     assert_eq!((ended, watch.status().0), (None, 14));
+}
+
+#[tokio::test(start_paused = true)]
+async fn b45_the_member_that_lists_the_leases_has_caught_up() {
+    let (gateway, _pool, members) = behind_tcp_balancer().await;
+    for _ in 0..4 {
+        assert_eq!(call(&gateway.api(), request(LEASES, "")).await.status().0, 0);
+    }
+    for member in &members[..2] {
+        let paths: Vec<String> = member.received().into_iter().map(|call| call.path).collect();
+        assert_eq!(paths, [RANGE, LEASES, RANGE, LEASES]);
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -83,12 +83,10 @@ pub(super) fn is_from_before_restore<'a>(
     let overdue = async move {
         let patience = connection.endpoint.round_trip.extend(CHECK_MAX);
         time::sleep(patience).await;
-        let is_working = stall_check::read(&connection.endpoint).await == Some(true)
-            && time::timeout(patience, is_answered(connection, path, 0)).await == Ok(true);
-        if is_working {
-            time::sleep(patience).await;
-        }
-        is_working
+        // The index is tried again, because the first attempt may hang for a reason that has passed, as a lost leader.
+        stall_check::read_on(connection).await == Some(true)
+            && time::timeout(patience, is_answered(connection, path, 0)).await == Ok(true)
+            && time::timeout(patience, is_answered(connection, path, index)).await.is_err()
     };
     future::select(answered.boxed(), overdue.boxed()).map(|first| first.factor_first().0).boxed()
 }

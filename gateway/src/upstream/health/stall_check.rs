@@ -15,13 +15,14 @@ use crate::{
     own_calls::identity::denial,
     response,
     upstream::{
+        connections::connection::{Connection, ConnectionSlot},
         endpoint::Endpoint,
-        forward::direct_call::{call_requiring_a_leader, send_to},
+        forward::direct_call::{call_requiring_a_leader, send},
     },
 };
 
 /// How long a near member may take for the read.
-const READ_MAX: Duration = Duration::from_secs(1);
+pub(crate) const READ_MAX: Duration = Duration::from_secs(1);
 
 /// Records that a write is sent to a member. Returns true if earlier ones are overdue.
 pub(crate) fn record_write(endpoint: &Endpoint) -> bool {
@@ -52,14 +53,28 @@ async fn other_reads(endpoint: &Endpoint, all: &[Arc<Endpoint>]) -> bool {
     results.any(async |has_read| has_read == Some(true)).await
 }
 
+/// Like [`read_on`], on any connection of the endpoint.
+async fn read(endpoint: &Arc<Endpoint>) -> Option<bool> {
+    match endpoint.connections.pick().filter(|_| endpoint.rank() < EndpointRank::Ourselves) {
+        Some(slot) => read_on(&slot.connection).await,
+        None => Some(false),
+    }
+}
+
 /// Sends a linearizable read. Returns whether the member got as far as reading, or `None` if there is no result in
 /// time. The read needs no user, because etcd checks that only after the wait.
-pub(crate) async fn read(endpoint: &Arc<Endpoint>) -> Option<bool> {
+///
+/// Behind a load balancer, the result holds only for this connection.
+pub(crate) async fn read_on(connection: &Arc<Connection>) -> Option<bool> {
     let range = RangeRequest { key: "\0".into(), keys_only: true, ..Default::default() };
     let call = call_requiring_a_leader(RANGE, Body::full(grpc::encode(&range)));
+    let slot = ConnectionSlot { connection: Arc::clone(connection), permit: None };
     let has_read = async {
-        let answered = response::unary(send_to(endpoint, *call).await.ok()?).await.ok()?;
+        let answered = response::unary(send(slot, *call).await.ok()?).await.ok()?;
         Some(answered.err().is_none_or(|trailers| denial(response::status(&trailers).message()).is_some()))
     };
-    upstream_timeout(endpoint.round_trip.extend(READ_MAX), has_read).await.ok().map(Option::unwrap_or_default)
+    upstream_timeout(connection.endpoint.round_trip.extend(READ_MAX), has_read)
+        .await
+        .ok()
+        .map(Option::unwrap_or_default)
 }

@@ -5,10 +5,22 @@ use std::{
     time::Duration,
 };
 
+use forebay_keyspace::eval;
+use forebay_proto::{decode_txn, methods::Rpc};
 use tokio::time::Instant;
+
+use crate::request::call::Call;
 
 /// How long a near member may leave all its writes unanswered.
 pub(crate) const WRITE_SILENCE_MAX: Duration = Duration::from_millis(500);
+
+/// Returns true if the call counts as a write. A serializable txn does not, because a stalled member answers it.
+pub(crate) fn waits_for_log(call: &Call) -> bool {
+    match call.method.rpc {
+        Rpc::Txn => call.writes() || !decode_txn(call.message.clone()).is_ok_and(|txn| eval::is_serializable(&txn)),
+        rpc => rpc.is_one_proposal(),
+    }
+}
 
 /// The silence of one member, or of a whole cluster.
 #[derive(Debug)]
