@@ -497,6 +497,7 @@ async fn a_token_is_refused_only_if_its_check_hangs_again_while_the_member_works
         sleep(Duration::from_millis(100)).await;
         setup.fakes[0].set_up(true);
         setup.all_connected().await;
+        setup.fakes[0].forget();
         // The first check, the read, and the check of index 0.
         setup.fakes[0].then(FakeAction::Stall).then(FakeAction::Answer("")).then(FakeAction::Answer(""));
         setup.fakes[0].then(second_check);

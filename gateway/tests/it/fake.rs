@@ -326,6 +326,8 @@ impl FakeMember {
         match act {
             FakeAction::Answer(message) => reply(&mut respond, Some(message.into()), 0, ""),
             FakeAction::Slow(pause, message) => {
+                // The rest of a long request must not keep the connection's window closed.
+                drop(body);
                 time::sleep(pause).await;
                 reply(&mut respond, Some(message.into()), 0, "");
             }
