@@ -277,7 +277,7 @@ impl OpenedLog {
     ) -> Result<(), RaftError> {
         let id = self.member_id();
         let recovered = &mut self.recovered;
-        let commit = recovered.hard_state.commit().max(applied);
+        let commit = last_committed(id, recovered.hard_state.commit().max(applied), recovered)?;
         let dropped_entries = recovered.entries.iter().filter(|entry| entry.index() > commit).count();
         recovered.entries.retain(|entry| entry.index() <= commit);
         let conf_state = configuration(&AppliedPosition { index: commit, conf_state: None }, recovered)?;
@@ -428,13 +428,35 @@ fn configuration_in_file(snapshots: &Snapshots, snapshot: &walpb::Snapshot) -> R
     })
 }
 
+/// The last index that is known to be committed. That can be above the `recorded` one: the only voter commits whatever
+/// it has written, and may acknowledge a write before it records that.
+fn last_committed(id: u64, recorded: u64, recovered: &RecoveredLog) -> Result<u64, RaftError> {
+    let is_only_voter = |index| {
+        configuration(&AppliedPosition { index, conf_state: None }, recovered).map(|state| state.voters == [id])
+    };
+    let mut commit = recorded;
+    // Only the last entry of each run can change the voters.
+    let later = &recovered.entries[recovered.entries.partition_point(|entry| entry.index() <= recorded)..];
+    for run in later.split_inclusive(is_conf_change) {
+        if !is_only_voter(commit)? {
+            break;
+        }
+        commit = run.last().map_or(commit, Entry::index);
+    }
+    Ok(commit)
+}
+
+fn is_conf_change(entry: &Entry) -> bool {
+    entry.r#type == Some(1)
+}
+
 /// The configuration at the applied index. It comes from the db if that has it, otherwise from the log.
 fn configuration(applied: &AppliedPosition, recovered: &RecoveredLog) -> Result<ConfState, RaftError> {
     if let Some(conf_state) = &applied.conf_state {
         return Ok(conf_state.clone());
     }
     let mut conf_state = recovered.snapshot.conf_state.clone().unwrap_or_default();
-    let is_change = |entry: &&Entry| entry.r#type == Some(1) && entry.index() <= applied.index;
+    let is_change = |entry: &&Entry| is_conf_change(entry) && entry.index() <= applied.index;
     for entry in recovered.entries.iter().filter(is_change) {
         let change = ConfChange::decode(entry.data.clone().unwrap_or_default())
             .map_err(|error| RaftError::Invariant(format!("the conf change at {} parses: {error}", entry.index())))?;
@@ -462,26 +484,44 @@ fn first_context(id: u64, since_1970: Duration) -> u64 {
 mod tests {
     use super::*;
 
+    fn change(index: u64, kind: ConfChangeType, id: u64) -> Entry {
+        let change = ConfChange { r#type: Some(kind as i32), node_id: Some(id), ..ConfChange::default() };
+        Entry { term: Some(1), index: Some(index), ..conf_change_entry(&change) }
+    }
+
+    fn log_of(entries: Vec<Entry>) -> RecoveredLog {
+        let (hard_state, snapshot) = Default::default();
+        RecoveredLog { metadata: Bytes::new(), hard_state, snapshot, entries, stripped_to: 0, repair: None }
+    }
+
+    #[test]
+    fn all_entries_of_the_only_voter_are_committed() {
+        let write = |index| Entry { term: Some(1), index: Some(index), ..Entry::default() };
+        let mut recovered = log_of(vec![
+            change(1, ConfChangeType::ConfChangeAddNode, 1),
+            write(2),
+            change(3, ConfChangeType::ConfChangeAddLearnerNode, 2),
+            write(4),
+            change(5, ConfChangeType::ConfChangeAddNode, 2),
+            write(6),
+            write(7),
+        ]);
+        let at = |id, recorded| last_committed(id, recorded, &recovered).unwrap();
+        assert_eq!([1, 2, 4, 5, 6].map(|recorded| at(1, recorded)), [5, 5, 5, 5, 6]);
+        assert_eq!(at(2, 3), 3, "a learner cannot know");
+        recovered.entries.truncate(4);
+        assert_eq!(last_committed(1, 1, &recovered).unwrap(), 4);
+    }
+
     #[test]
     fn a_db_without_a_configuration_gets_it_from_the_log() {
-        let change = |index, kind: ConfChangeType, id| {
-            let change = ConfChange { r#type: Some(kind as i32), node_id: Some(id), ..ConfChange::default() };
-            Entry { term: Some(1), index: Some(index), ..conf_change_entry(&change) }
-        };
-        let recovered = RecoveredLog {
-            metadata: Bytes::new(),
-            hard_state: HardState::default(),
-            snapshot: Default::default(),
-            entries: vec![
-                change(1, ConfChangeType::ConfChangeAddNode, 1),
-                change(2, ConfChangeType::ConfChangeAddLearnerNode, 2),
-                change(3, ConfChangeType::ConfChangeUpdateNode, 1),
-                change(4, ConfChangeType::ConfChangeAddNode, 2),
-                change(5, ConfChangeType::ConfChangeRemoveNode, 1),
-            ],
-            stripped_to: 0,
-            repair: None,
-        };
+        let recovered = log_of(vec![
+            change(1, ConfChangeType::ConfChangeAddNode, 1),
+            change(2, ConfChangeType::ConfChangeAddLearnerNode, 2),
+            change(3, ConfChangeType::ConfChangeUpdateNode, 1),
+            change(4, ConfChangeType::ConfChangeAddNode, 2),
+            change(5, ConfChangeType::ConfChangeRemoveNode, 1),
+        ]);
         let at = |index| {
             let conf_state = configuration(&AppliedPosition { index, conf_state: None }, &recovered).unwrap();
             (conf_state.voters, conf_state.learners)
