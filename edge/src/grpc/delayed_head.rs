@@ -21,8 +21,7 @@ use tonic::Code;
 
 use crate::{Api, Body, Request, Response, body::Meter};
 
-/// A client that sends nothing for this long gets the head. It may wait for that before its first renewal, which
-/// earlier releases allowed.
+/// A client that sends nothing for this long gets the head, because it may wait for that before its first renewal.
 const SILENCE_MAX: Duration = Duration::from_millis(50);
 
 /// Calls `api`. A keep-alive stream that fails before its first message gets a response that is only a status.

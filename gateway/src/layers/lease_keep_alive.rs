@@ -173,7 +173,7 @@ impl<S: Handler> KeepAliveSession<S> {
                     }
                 }
                 if self.outage_since.is_some() {
-                    time::sleep(REOPEN_PAUSE).await;
+                    self.pause().await?;
                 }
                 self.upstream = Some(self.open());
                 continue;
@@ -216,6 +216,22 @@ impl<S: Handler> KeepAliveSession<S> {
                 Err(failure) => self.on_stream_lost(&failure)?,
             }
         }
+    }
+
+    /// Waits before the next upstream stream. It reads a renewal meanwhile, because a stream that fails at once leaves no
+    /// time for that, and the listener would take the client for silent and send the response head.
+    async fn pause(&mut self) -> Result<(), Status> {
+        let until = Instant::now() + REOPEN_PAUSE;
+        if self.unanswered.is_empty()
+            && let Ok(renewal) = time::timeout_at(until, next_renewal(&mut self.client)).await
+        {
+            match renewal? {
+                Some(renewal) => self.unanswered.push_back(renewal),
+                None => self.client = None,
+            }
+        }
+        time::sleep_until(until).await;
+        Ok(())
     }
 
     /// Removes the answered renewal, notes the TTL, and frames the response for the client.

@@ -81,6 +81,8 @@ async fn streams_leave_a_member_without_a_leader_only_if_another_has_one() {
 #[tokio::test(start_paused = true)]
 async fn b45_the_member_that_lists_the_leases_has_caught_up() {
     let (gateway, _pool, members) = behind_tcp_balancer().await;
+    // A long list takes time, and must not be repeated for that.
+    members[0].then(FakeAction::Answer("")).then(FakeAction::Slow(Duration::from_millis(500), ""));
     for _ in 0..4 {
         assert_eq!(call(&gateway.api(), request(LEASES, "")).await.status().0, 0);
     }

@@ -1,7 +1,7 @@
 //! Sends a read to a second member as well, if the first one is of no use or takes too long.
 //!
 //! Behind a load balancer, the gateway cannot choose the member. It sends its own reads to the same endpoint again,
-//! because all reads of the mirror depend on them. Lists of leases take the same path, to let their member catch up.
+//! because all reads of the mirror depend on them. A list of leases comes here only to let its member catch up.
 
 use std::{sync::Arc, time::Duration};
 
@@ -126,7 +126,7 @@ impl PoolState {
     async fn repeat(&self, read: HedgedRead<'_>, endpoint: &Endpoint) -> Option<Box<Response>> {
         let mut patience = CHECK_INTERVAL;
         time::sleep(endpoint.round_trip.extend(patience)).await;
-        let is_cheap = read.is_no_range_or(|range| range.range_end.is_empty());
+        let is_cheap = read.method.rpc != Rpc::LeaseLeases && read.is_no_range_or(|range| range.range_end.is_empty());
         let _permit = is_cheap.then(|| self.repeated_reads.acquire())?.await;
         loop {
             patience = (patience * 2).min(CHECK_INTERVAL_MAX);

@@ -83,7 +83,7 @@ pub(super) fn is_from_before_restore<'a>(
     let overdue = async move {
         let patience = connection.endpoint.round_trip.extend(CHECK_MAX);
         time::sleep(patience).await;
-        // The index is tried again, because the first attempt may hang for a reason that has passed, as a lost leader.
+        // The index is tried again, because the first attempt may still wait for a leader that has been replaced.
         stall_check::read_on(connection).await == Some(true)
             && time::timeout(patience, is_answered(connection, path, 0)).await == Ok(true)
             && time::timeout(patience, is_answered(connection, path, index)).await.is_err()

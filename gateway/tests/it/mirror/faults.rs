@@ -269,6 +269,13 @@ async fn b38_streams_that_require_a_leader_can_be_resumed_after_the_upstream_was
     assert_eq!(watch.try_next().await.unwrap_err(), lost);
     assert_eq!(keep_alive.next().await, None);
     assert_eq!(keep_alive.status(), lost);
+
+    // gRPC retries a new stream only if its error is in the head.
+    sleep(Duration::from_secs(10)).await;
+    let (writer, request) = requiring_a_leader("/etcdserverpb.Lease/LeaseKeepAlive");
+    writer.send(LeaseKeepAliveRequest { id: 1 }.encode_to_vec()).await;
+    let response = forebay_edge::grpc::call_with_go_framing(&setup.api, request).await;
+    assert_eq!(forebay_edge::grpc::code(response.headers()), Some(tonic::Code::Unavailable));
 }
 
 #[tokio::test(start_paused = true)]
