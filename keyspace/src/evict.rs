@@ -446,6 +446,25 @@ mod tests {
     }
 
     #[test]
+    fn a_compaction_leaves_no_put_that_its_own_txn_has_deleted() {
+        let mut keyspace = Keyspace::new();
+        let evictor = evictor(&keyspace);
+        let mut txn = keyspace.write();
+        txn.put(b"kept", b"value", 0);
+        txn.put(b"short-lived", b"value", 0);
+        txn.delete_range(&forebay_proto::KeyRange::Key("short-lived".into()));
+        drop(txn);
+        keyspace.publish();
+        keyspace.compact(2).unwrap();
+        keyspace.publish();
+        assert!(matches!(keyspace.compact_step(usize::MAX), CompactStep::Finished(2, removed) if removed.len() == 1));
+        evictor.forget_compacted(2);
+        let history = keyspace.reader().history(2, usize::MAX);
+        let changes = history[0].changes.iter().map(|change| (change.version.key(), change.version.is_tombstone()));
+        assert_eq!(Vec::from_iter(changes), [(&b"kept"[..], false), (b"short-lived", true)]);
+    }
+
+    #[test]
     fn packing_moves_values_out_of_the_history_too_and_evictions_still_find_them() {
         let mut keyspace = Keyspace::new();
         let mut evictor = evictor(&keyspace);

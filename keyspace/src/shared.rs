@@ -1,7 +1,7 @@
 //! The state that the writer shares with its readers: the published tree, the history, and the results of compactions.
 
 use std::{
-    collections::VecDeque,
+    collections::{BTreeSet, VecDeque},
     sync::{
         Arc,
         atomic::{AtomicI64, Ordering},
@@ -14,6 +14,7 @@ use parking_lot::Mutex;
 use crate::{
     batch::{Batch, Change},
     cold::ColdTier,
+    record::Version,
     revision::Revision,
     tree::Tree,
 };
@@ -132,8 +133,16 @@ impl SharedKeyspace {
             let prev = change.prev.clone().filter(|_| change.version.mod_revision() > revision);
             Change { version: change.version.clone(), prev }
         };
+        let copy = |batch: &Batch| {
+            let changes = batch.since(revision);
+            // A put that its own txn has replaced is gone from the db file too, so a watcher could not load its value.
+            let of_txn = changes.iter().take_while(|change| change.version.mod_revision() == revision);
+            let replaced = of_txn.filter_map(|change| change.prev.as_ref()).map(Version::revision);
+            let replaced: BTreeSet<Revision> = replaced.filter(|at| at.main == revision).collect();
+            changes.iter().filter(|change| !replaced.contains(&change.version.revision())).map(kept).collect()
+        };
         if let Some(batch) = self.batches(revision, |batch| batch.first() <= revision).pop() {
-            self.rewrite_batch(batch, |batch| batch.since(revision).iter().map(kept).collect());
+            self.rewrite_batch(batch, copy);
         }
     }
 
