@@ -218,8 +218,8 @@ impl<S: Handler> KeepAliveSession<S> {
         }
     }
 
-    /// Waits before the next upstream stream. It reads a renewal meanwhile, because a stream that fails at once leaves no
-    /// time for that, and the listener would take the client for silent and send the response head.
+    /// Waits before the next upstream stream, and reads a renewal meanwhile. A stream that fails at once leaves no time
+    /// for that, so the listener would take the client for silent and send the response head.
     async fn pause(&mut self) -> Result<(), Status> {
         let until = Instant::now() + REOPEN_PAUSE;
         if self.unanswered.is_empty()
