@@ -153,7 +153,7 @@ async fn start_from_files(
             revision_bump::check(task_config.force_new_cluster_bump_amount, &state, &log)?;
             let peer_urls = task_config.advertise_peer_urls.clone();
             let own = MemberRecord { peer_urls, ..MemberRecord::default() };
-            log.force_new_cluster(state.applied.index, &own, &state.membership.members)?;
+            log.force_new_cluster(state.applied.index, state.term, &own, &state.membership.members)?;
         } else {
             bootstrap::check_learners(&state.membership.members, task_config.max_learners)?;
         }

@@ -266,18 +266,23 @@ impl OpenedLog {
         Ok(())
     }
 
-    /// Turns the log into that of a cluster with this member alone. Entries that are not known to be committed are
-    /// dropped, and all other members are removed. `applied` is the index of the db. `own` is used to add this member
-    /// if it is no voter. `stored` are the members in the db.
+    /// Turns the log into that of a cluster with this member alone. Entries that may have been acknowledged are
+    /// committed, later ones are dropped, and all other members are removed. `applied`, `applied_term` and `stored` are
+    /// the index, the term and the members of the db. `own` is used to add this member if it is no voter.
     pub fn force_new_cluster(
         &mut self,
         applied: u64,
+        applied_term: u64,
         own: &MemberRecord,
         stored: &[MemberRecord],
     ) -> Result<(), RaftError> {
         let id = self.member_id();
+        let mut commit = self.recovered.hard_state.commit().max(applied);
+        // A backup of another cluster must not get the writes of this log.
+        if !self.is_foreign_to(applied, stored)? {
+            commit = last_possibly_acknowledged(&self.recovered, commit, applied_term);
+        }
         let recovered = &mut self.recovered;
-        let commit = last_committed(id, recovered.hard_state.commit().max(applied), recovered)?;
         let dropped_entries = recovered.entries.iter().filter(|entry| entry.index() > commit).count();
         recovered.entries.retain(|entry| entry.index() <= commit);
         let conf_state = configuration(&AppliedPosition { index: commit, conf_state: None }, recovered)?;
@@ -428,26 +433,17 @@ fn configuration_in_file(snapshots: &Snapshots, snapshot: &walpb::Snapshot) -> R
     })
 }
 
-/// The last index that is known to be committed. That can be above the `recorded` one: the only voter commits whatever
-/// it has written, and may acknowledge a write before it records that.
-fn last_committed(id: u64, recorded: u64, recovered: &RecoveredLog) -> Result<u64, RaftError> {
-    let is_only_voter = |index| {
-        configuration(&AppliedPosition { index, conf_state: None }, recovered).map(|state| state.voters == [id])
-    };
-    let mut commit = recorded;
-    // Only the last entry of each run can change the voters.
-    let later = &recovered.entries[recovered.entries.partition_point(|entry| entry.index() <= recorded)..];
-    for run in later.split_inclusive(is_conf_change) {
-        if !is_only_voter(commit)? {
-            break;
-        }
-        commit = run.last().map_or(commit, Entry::index);
-    }
-    Ok(commit)
-}
-
-fn is_conf_change(entry: &Entry) -> bool {
-    entry.r#type == Some(1)
+/// The index of the last write that may have been acknowledged. It can be above the known `commit` index, because a
+/// member does not sync that, and a follower learns it later than the client. These entries end the search:
+///
+/// - A change of members. It may be what has cost the quorum.
+/// - An entry of an earlier term than the snapshot or the db. It is left over from a deposed leader.
+/// - An entry of a later term than the hard state. Its append was cut short, so this member has not confirmed it.
+fn last_possibly_acknowledged(recovered: &RecoveredLog, commit: u64, applied_term: u64) -> u64 {
+    let terms = applied_term.max(recovered.snapshot.term())..=recovered.hard_state.term();
+    let later = recovered.entries.iter().skip_while(|entry| entry.index() <= commit);
+    let writes = later.take_while(|entry| entry.r#type() == EntryType::EntryNormal && terms.contains(&entry.term()));
+    writes.last().map_or(commit, Entry::index)
 }
 
 /// The configuration at the applied index. It comes from the db if that has it, otherwise from the log.
@@ -456,7 +452,7 @@ fn configuration(applied: &AppliedPosition, recovered: &RecoveredLog) -> Result<
         return Ok(conf_state.clone());
     }
     let mut conf_state = recovered.snapshot.conf_state.clone().unwrap_or_default();
-    let is_change = |entry: &&Entry| is_conf_change(entry) && entry.index() <= applied.index;
+    let is_change = |entry: &&Entry| entry.r#type == Some(1) && entry.index() <= applied.index;
     for entry in recovered.entries.iter().filter(is_change) {
         let change = ConfChange::decode(entry.data.clone().unwrap_or_default())
             .map_err(|error| RaftError::Invariant(format!("the conf change at {} parses: {error}", entry.index())))?;
@@ -484,44 +480,48 @@ fn first_context(id: u64, since_1970: Duration) -> u64 {
 mod tests {
     use super::*;
 
-    fn change(index: u64, kind: ConfChangeType, id: u64) -> Entry {
-        let change = ConfChange { r#type: Some(kind as i32), node_id: Some(id), ..ConfChange::default() };
-        Entry { term: Some(1), index: Some(index), ..conf_change_entry(&change) }
-    }
-
-    fn log_of(entries: Vec<Entry>) -> RecoveredLog {
-        let (hard_state, snapshot) = Default::default();
-        RecoveredLog { metadata: Bytes::new(), hard_state, snapshot, entries, stripped_to: 0, repair: None }
-    }
-
     #[test]
-    fn all_entries_of_the_only_voter_are_committed() {
-        let write = |index| Entry { term: Some(1), index: Some(index), ..Entry::default() };
-        let mut recovered = log_of(vec![
-            change(1, ConfChangeType::ConfChangeAddNode, 1),
-            write(2),
-            change(3, ConfChangeType::ConfChangeAddLearnerNode, 2),
-            write(4),
-            change(5, ConfChangeType::ConfChangeAddNode, 2),
-            write(6),
-            write(7),
-        ]);
-        let at = |id, recorded| last_committed(id, recorded, &recovered).unwrap();
-        assert_eq!([1, 2, 4, 5, 6].map(|recorded| at(1, recorded)), [5, 5, 5, 5, 6]);
-        assert_eq!(at(2, 3), 3, "a learner cannot know");
-        recovered.entries.truncate(4);
-        assert_eq!(last_committed(1, 1, &recovered).unwrap(), 4);
+    fn writes_may_have_been_acknowledged_unless_their_term_or_a_change_of_members_rules_it_out() {
+        let write = |index, term| Entry { term: Some(term), index: Some(index), ..Entry::default() };
+        let change = Entry { term: Some(3), index: Some(11), ..conf_change_entry(&ConfChange::default()) };
+        let last = |snapshot_term, applied_term, current_term| {
+            let recovered = RecoveredLog {
+                metadata: Bytes::new(),
+                hard_state: HardState { term: Some(current_term), ..HardState::default() },
+                snapshot: walpb::Snapshot { index: Some(7), term: Some(snapshot_term), conf_state: None },
+                entries: vec![write(8, 2), write(9, 2), write(10, 3), change.clone(), write(12, 3)],
+                stripped_to: 0,
+                repair: None,
+            };
+            last_possibly_acknowledged(&recovered, 7, applied_term)
+        };
+        assert_eq!(last(2, 2, 3), 10, "up to the change of members");
+        assert_eq!(last(1, 0, 9), 10, "after failed elections, with a db of etcd 3.4");
+        assert_eq!(last(2, 2, 2), 9, "the term of the last append was not recorded");
+        assert_eq!(last(3, 2, 3), 7, "a snapshot has replaced the log");
+        assert_eq!(last(2, 3, 3), 7, "a db has replaced the log");
     }
 
     #[test]
     fn a_db_without_a_configuration_gets_it_from_the_log() {
-        let recovered = log_of(vec![
-            change(1, ConfChangeType::ConfChangeAddNode, 1),
-            change(2, ConfChangeType::ConfChangeAddLearnerNode, 2),
-            change(3, ConfChangeType::ConfChangeUpdateNode, 1),
-            change(4, ConfChangeType::ConfChangeAddNode, 2),
-            change(5, ConfChangeType::ConfChangeRemoveNode, 1),
-        ]);
+        let change = |index, kind: ConfChangeType, id| {
+            let change = ConfChange { r#type: Some(kind as i32), node_id: Some(id), ..ConfChange::default() };
+            Entry { term: Some(1), index: Some(index), ..conf_change_entry(&change) }
+        };
+        let recovered = RecoveredLog {
+            metadata: Bytes::new(),
+            hard_state: HardState::default(),
+            snapshot: Default::default(),
+            entries: vec![
+                change(1, ConfChangeType::ConfChangeAddNode, 1),
+                change(2, ConfChangeType::ConfChangeAddLearnerNode, 2),
+                change(3, ConfChangeType::ConfChangeUpdateNode, 1),
+                change(4, ConfChangeType::ConfChangeAddNode, 2),
+                change(5, ConfChangeType::ConfChangeRemoveNode, 1),
+            ],
+            stripped_to: 0,
+            repair: None,
+        };
         let at = |index| {
             let conf_state = configuration(&AppliedPosition { index, conf_state: None }, &recovered).unwrap();
             (conf_state.voters, conf_state.learners)

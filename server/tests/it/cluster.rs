@@ -10,7 +10,11 @@ use bytes::Bytes;
 use forebay_edge::grpc;
 use forebay_proto::{Error, etcdserverpb::*, raftpb};
 use forebay_server::{Config, InitialState};
-use forebay_storage::disk::{Disk, OsDisk};
+use forebay_storage::{
+    data_dir::LockedDataDir,
+    disk::{Disk, OsDisk},
+    wal::{self, Wal},
+};
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use prost::Message as _;
 use tokio::{io::AsyncReadExt as _, net::TcpStream};
@@ -652,6 +656,29 @@ async fn force_new_cluster_turns_one_of_three_members_into_a_cluster() {
     last.put(put("b", "1")).await.unwrap();
     let members = last.member_list(MemberListRequest::default()).await.unwrap().members;
     assert_eq!(members.iter().map(|member| member.id).collect::<Vec<_>>(), [id]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_forced_cluster_keeps_writes_whose_commit_was_not_recorded() {
+    for members in [1, 3] {
+        let cluster = Cluster::start(members, |config| config.backend_batch_interval = Duration::from_secs(3600)).await;
+        cluster.nodes[0].put(put("a", "1")).await.unwrap();
+        let survivor = cluster.nodes.last().unwrap();
+        assert_eq!(survivor.range(get("a")).await.unwrap().kvs.len(), 1);
+        let force_after_power_cut = |config: &mut Config| {
+            let db = config.snap_path().join("db");
+            let dir = LockedDataDir::lock(Arc::new(OsDisk), &db, &config.wal_path()).unwrap();
+            let (_, log) = Wal::open(&dir, wal::Options::default(), None, None).unwrap();
+            let put = log.entries.iter().rfind(|entry| entry.data.as_ref().is_some_and(|data| !data.is_empty()));
+            let commit = Some(put.unwrap().index() - 1);
+            std::fs::remove_dir_all(config.wal_path()).unwrap();
+            let mut wal = Wal::create(&dir, wal::Options::default(), log.metadata).unwrap();
+            wal.append(Some(&raftpb::HardState { commit, ..log.hard_state }), &log.entries, true).unwrap();
+            config.force_new_cluster = true;
+        };
+        let forced = survivor.crashed_with(force_after_power_cut).await;
+        assert_eq!(forced.range(get("a")).await.unwrap().kvs.len(), 1, "of {members}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
