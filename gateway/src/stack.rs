@@ -11,8 +11,8 @@ use crate::{
     admission::{Admission, AdmitLayer, PagedListLayer, QuotaLayer, SeatLayer},
     config::Config,
     layers::{
-        DeadlineLayer, DrainLayer, DrainSwitch, ErrorMappingLayer, LeaseKeepAliveLayer, LoopGuardLayer,
-        MemberListLayer, MetricsLayer,
+        DeadlineLayer, DrainLayer, DrainSwitch, ErrorMappingLayer, HealthWatchLayer, LeaseKeepAliveLayer,
+        LoopGuardLayer, MemberListLayer, MetricsLayer,
     },
     metrics::Metrics,
     mirror::{ActiveMirror, MirrorLayer},
@@ -71,6 +71,8 @@ pub(crate) fn build(
         }))
         // Keeps clients that follow the member list behind the gateways.
         .layer(layer_fn(|inner| only_if(is(Rpc::MemberList), MemberListLayer::new(inner, client_urls.clone()))))
+        // Tells clients that check health about all endpoints together.
+        .layer(layer_fn(|inner| only_if(is(Rpc::HealthWatch), HealthWatchLayer::new(inner, upstream.clone()))))
         // Keeps a client's keep-alive stream open when the upstream stream behind it breaks.
         .layer(layer_fn(|inner| only_if(is(Rpc::LeaseKeepAlive), LeaseKeepAliveLayer::new(inner, mirror_view.clone()))))
         // Answers ranges and watches from the mirror, if the upstream allows them to the caller. Shares lease renewals.
