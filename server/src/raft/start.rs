@@ -277,11 +277,12 @@ impl OpenedLog {
         stored: &[MemberRecord],
     ) -> Result<(), RaftError> {
         let id = self.member_id();
-        let mut commit = self.recovered.hard_state.commit().max(applied);
+        let known_commit = self.recovered.hard_state.commit().max(applied);
         // A backup of another cluster must not get the writes of this log.
-        if !self.is_foreign_to(applied, stored)? {
-            commit = last_possibly_acknowledged(&self.recovered, commit, applied_term);
-        }
+        let commit = match self.is_foreign_to(applied, stored)? {
+            true => known_commit,
+            false => last_possibly_acknowledged(&self.recovered, known_commit, applied_term),
+        };
         let recovered = &mut self.recovered;
         let dropped_entries = recovered.entries.iter().filter(|entry| entry.index() > commit).count();
         recovered.entries.retain(|entry| entry.index() <= commit);
@@ -295,6 +296,8 @@ impl OpenedLog {
         let others = conf_state.voters.iter().chain(&conf_state.learners).filter(|member| **member != id);
         tracing::warn!(
             removed_members = others.clone().map(|other| id_text(*other)).collect::<Vec<_>>().join(","),
+            known_commit,
+            kept_later_entries = commit - known_commit,
             dropped_entries,
             "--force-new-cluster makes this member the only one; take the flag away now, or the next start removes the \
              members that were added meanwhile"
