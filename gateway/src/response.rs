@@ -14,9 +14,13 @@ use forebay_edge::{
     Body, Response,
     grpc::{self, PREFIX},
 };
-use forebay_proto::{Error, VERIFY_ONLY_KEY};
-use http::HeaderMap;
+use forebay_proto::{
+    Error, VERIFY_ONLY_KEY,
+    health::{HealthCheckResponse, health_check_response::ServingStatus},
+};
+use http::{HeaderMap, header::CONTENT_LENGTH};
 use http_body_util::BodyExt as _;
+use prost::Message as _;
 use tonic::Status;
 
 use crate::{clock::upstream_timeout, request::call::CallFailure};
@@ -172,6 +176,26 @@ pub(crate) async fn unary_of_any_length(
     ResponseReader::with_limit(*response, usize::MAX).into_unary().await
 }
 
+/// Replaces the message of a unary response. Its head and its trailers stay.
+pub(crate) async fn rewrite_unary(
+    response: Box<Response>,
+    rewrite: impl FnOnce(Bytes) -> Result<Bytes, CallFailure>,
+) -> Result<Box<Response>, CallFailure> {
+    let (mut head, body) = response.into_parts();
+    let body = match unary(Response::from_parts(head.clone(), body).into()).await? {
+        Ok((message, trailers)) => {
+            head.headers.remove(CONTENT_LENGTH);
+            Body::with_trailers(grpc::framed(&rewrite(message)?), trailers)
+        }
+        // The upstream returned only a status. Pass it on as a trailers-only response.
+        Err(trailers) => {
+            head.headers.extend(trailers);
+            Body::empty()
+        }
+    };
+    Ok(Response::from_parts(head, body).into())
+}
+
 /// Returns the status in trailers.
 pub(crate) fn status(trailers: &HeaderMap) -> Status {
     Status::from_header_map(trailers).unwrap_or_else(|| Status::unknown("no status"))
@@ -187,6 +211,11 @@ pub(crate) fn status_text(headers: &HeaderMap) -> String {
 pub(crate) fn is_unsupported_by_member(headers: &HeaderMap) -> bool {
     let status = status(headers);
     Error::NotSupportedForLearner.matches(&status) || status.message() == VERIFY_ONLY_KEY
+}
+
+/// Returns whether a message of the health service says NOT_SERVING.
+pub(crate) fn is_not_serving(message: &[u8]) -> bool {
+    HealthCheckResponse::decode(message).is_ok_and(|response| response.status() == ServingStatus::NotServing)
 }
 
 /// Returns whether a status has etcd's text for an overloaded member.

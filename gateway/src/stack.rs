@@ -11,8 +11,8 @@ use crate::{
     admission::{Admission, AdmitLayer, PagedListLayer, QuotaLayer, SeatLayer},
     config::Config,
     layers::{
-        DeadlineLayer, DrainLayer, DrainSwitch, ErrorMappingLayer, HealthWatchLayer, LeaseKeepAliveLayer,
-        LoopGuardLayer, MemberListLayer, MetricsLayer,
+        DeadlineLayer, DrainLayer, DrainSwitch, ErrorMappingLayer, HealthLayer, LeaseKeepAliveLayer, LoopGuardLayer,
+        MemberListLayer, MetricsLayer,
     },
     metrics::Metrics,
     mirror::{ActiveMirror, MirrorLayer},
@@ -50,6 +50,7 @@ pub(crate) fn build(
     };
     // The responses of a single member in this process are always in order.
     let may_be_stale = move |_: &Call| has_mirror || is_remote_upstream;
+    let asks_for_health = |call: &Call| matches!(call.method.rpc, Rpc::HealthCheck | Rpc::HealthWatch);
     let may_be_paged = move |call: &Call| lists_in_pages && call.method.rpc == Rpc::Range;
 
     let stack = ServiceBuilder::new()
@@ -72,7 +73,7 @@ pub(crate) fn build(
         // Keeps clients that follow the member list behind the gateways.
         .layer(layer_fn(|inner| only_if(is(Rpc::MemberList), MemberListLayer::new(inner, client_urls.clone()))))
         // Tells clients that check health about all endpoints together.
-        .layer(layer_fn(|inner| only_if(is(Rpc::HealthWatch), HealthWatchLayer::new(inner, upstream.clone()))))
+        .layer(layer_fn(|inner| only_if(asks_for_health, HealthLayer::new(inner, upstream.clone()))))
         // Keeps a client's keep-alive stream open when the upstream stream behind it breaks.
         .layer(layer_fn(|inner| only_if(is(Rpc::LeaseKeepAlive), LeaseKeepAliveLayer::new(inner, mirror_view.clone()))))
         // Answers ranges and watches from the mirror, if the upstream allows them to the caller. Shares lease renewals.

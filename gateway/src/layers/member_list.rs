@@ -7,10 +7,9 @@
 //! [`MEMBER_URLS_KEY`].
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use forebay_edge::{Body, Response, grpc};
+use forebay_edge::Response;
 use forebay_proto::MEMBER_URLS_KEY;
 use futures::FutureExt as _;
-use http::header::CONTENT_LENGTH;
 use prost::{
     DecodeError,
     encoding::{self, DecodeContext, WireType},
@@ -58,19 +57,8 @@ impl<S: Handler> Handler for MemberListLayer<S> {
         if client_urls.is_empty() || wants_member_urls {
             return Ok(response);
         }
-        let (mut head, body) = response.into_parts();
-        let answered = response::unary(Response::from_parts(head.clone(), body).into()).boxed().await?;
-        let (message, trailers) = match answered {
-            Ok(answered) => answered,
-            // The upstream returned only a status. Pass it on as a trailers-only response.
-            Err(trailers) => {
-                head.headers.extend(trailers);
-                return Ok(Response::from_parts(head, Body::empty()).into());
-            }
-        };
-        let message = rewrite(message, &client_urls).map_err(|error| CallFailure::Broken(error.into()))?;
-        head.headers.remove(CONTENT_LENGTH);
-        Ok(Response::from_parts(head, Body::with_trailers(grpc::framed(&message), trailers)).into())
+        let replace_urls = |list| rewrite(list, &client_urls).map_err(|error| CallFailure::Broken(error.into()));
+        response::rewrite_unary(response, replace_urls).boxed().await
     }
 }
 

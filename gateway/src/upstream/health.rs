@@ -66,11 +66,13 @@ pub struct EndpointHealth {
     pub(super) member_id: u64,
     /// The error of the call that has made the endpoint doubtful, such as a load balancer's HTTP status.
     pub(super) error: Option<String>,
+    /// True if the member is doubtful because it reports NOT_SERVING.
+    pub(super) is_not_serving: bool,
 }
 
 impl EndpointHealth {
     pub(super) fn of(rank: EndpointRank) -> EndpointHealth {
-        EndpointHealth { rank, status: None, cluster_id: 0, member_id: 0, error: None }
+        EndpointHealth { rank, status: None, cluster_id: 0, member_id: 0, error: None, is_not_serving: false }
     }
 
     /// The health of an endpoint whose probe has failed.

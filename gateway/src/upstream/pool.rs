@@ -117,6 +117,10 @@ impl Pool {
         self.0.endpoints.load().iter().map(|endpoint| (endpoint.address.clone(), health(endpoint))).collect()
     }
 
+    pub(crate) fn endpoint_count(&self) -> usize {
+        self.0.endpoints.load().len()
+    }
+
     /// Replaces the endpoints by those that the cluster's member list names, as soon as one of them can be reached.
     pub(crate) fn replace_endpoints(&self, wanted: &[Address], voter_ids: &[u64]) {
         self.0.endpoints.replace(wanted, voter_ids);

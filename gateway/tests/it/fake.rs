@@ -98,6 +98,8 @@ struct Inner {
     frozen: watch::Sender<usize>,
     /// How long the member takes to answer a leader check.
     check_delay: Mutex<Duration>,
+    /// Set while the member answers health checks with NOT_SERVING.
+    is_not_serving: AtomicBool,
     /// The number of health checks that get a load balancer's 502 from now on.
     lost_checks: AtomicUsize,
     acts: Mutex<VecDeque<FakeAction>>,
@@ -125,6 +127,7 @@ impl FakeMember {
             streams_max: AtomicU32::new(STREAMS_MAX),
             frozen: watch::Sender::new(0),
             check_delay: Mutex::default(),
+            is_not_serving: AtomicBool::new(false),
             lost_checks: AtomicUsize::new(0),
             acts: Mutex::default(),
             seen: Mutex::default(),
@@ -182,6 +185,10 @@ impl FakeMember {
 
     pub(crate) fn set_check_delay(&self, delay: Duration) {
         *self.0.check_delay.lock() = delay;
+    }
+
+    pub(crate) fn set_serving(&self, serves: bool) {
+        self.0.is_not_serving.store(!serves, Ordering::SeqCst);
     }
 
     pub(crate) fn lose_checks(&self, count: usize) {
@@ -283,6 +290,9 @@ impl FakeMember {
             }
             match self.0.status.lock().leader == 0 && request.headers().contains_key("hasleader") {
                 true => reply(&mut respond, None, Error::NoLeader.code() as i32, Error::NoLeader.message()),
+                false if self.0.is_not_serving.load(Ordering::SeqCst) => {
+                    reply(&mut respond, Some(Bytes::from_static(b"\x08\x02")), 0, "");
+                }
                 false => reply(&mut respond, Some(Bytes::from_static(b"\x08\x01")), 0, ""),
             }
             return Some(());

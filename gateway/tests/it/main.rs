@@ -10,6 +10,7 @@ mod failures;
 mod fake;
 mod forwarding;
 mod gateways;
+mod health;
 mod keep_alive;
 mod lifecycle;
 mod load_balancers;

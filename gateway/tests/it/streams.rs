@@ -3,11 +3,7 @@
 use std::time::Duration;
 
 use forebay_gateway::Config;
-use forebay_proto::{
-    health::{HealthCheckRequest, HealthCheckResponse, health_check_response::ServingStatus},
-    methods::{LEASE_KEEP_ALIVE, RANGE, WATCH},
-};
-use prost::Message as _;
+use forebay_proto::methods::{LEASE_KEEP_ALIVE, RANGE, WATCH};
 use tokio::{
     task::JoinSet,
     time::{sleep, timeout},
@@ -21,7 +17,6 @@ use crate::{
 const LOCK: &str = "/v3lockpb.Lock/Lock";
 const CAMPAIGN: &str = "/v3electionpb.Election/Campaign";
 const OBSERVE: &str = "/v3electionpb.Election/Observe";
-const HEALTH_WATCH: &str = "/grpc.health.v1.Health/Watch";
 
 const NO_STREAM: &str =
     "forebay: the upstream has no free streams for watches, locks, elections and other long-running calls";
@@ -161,43 +156,4 @@ async fn connections_that_no_call_needs_any_more_are_closed() {
     drop(watches);
     sleep(Duration::from_secs(100)).await;
     assert_eq!(setup.fakes[0].open_connections(), 1);
-}
-
-async fn watch_health(setup: &Setup, service: &str) -> Reader {
-    let check = HealthCheckRequest { service: service.into() };
-    Reader::new(setup.gateway.api().call(request(HEALTH_WATCH, check.encode_to_vec())).await.into_body())
-}
-
-/// Returns the next state that a health stream reports within a minute.
-async fn next_health(stream: &mut Reader) -> Option<ServingStatus> {
-    let message = timeout(Duration::from_secs(60), stream.next()).await.ok()?;
-    Some(HealthCheckResponse::decode(message.expect("the stream stays open")).unwrap().status())
-}
-
-#[tokio::test(start_paused = true)]
-async fn the_health_stream_reports_serving_while_any_endpoint_takes_calls() {
-    let setup = Setup::start((1..=3).map(FakeMember::new).collect(), Config::default());
-    let mut stream = watch_health(&setup, "").await;
-    assert_eq!(next_health(&mut stream).await, Some(ServingStatus::Serving), "although it was still connecting");
-    for fake in &setup.fakes {
-        fake.set_up(false);
-        assert_eq!(next_health(&mut stream).await, None);
-        fake.set_up(true);
-        setup.all_connected().await;
-    }
-    setup.fakes.iter().for_each(|fake| fake.set_up(false));
-    assert_eq!(next_health(&mut stream).await, Some(ServingStatus::NotServing));
-    setup.fakes[1].set_up(true);
-    assert_eq!(next_health(&mut stream).await, Some(ServingStatus::Serving));
-    assert_eq!(next_health(&mut watch_health(&setup, "other").await).await, Some(ServingStatus::ServiceUnknown));
-
-    setup.gateway.drain(Duration::ZERO).await;
-    assert_eq!((stream.next().await, stream.status().0), (None, tonic::Code::Unavailable as i32));
-}
-
-#[tokio::test(start_paused = true)]
-async fn the_health_stream_of_the_only_endpoint_is_forwarded() {
-    let setup = Setup::new(1).await;
-    setup.fakes[0].then(FakeAction::Answer("\x08\x02"));
-    assert_eq!(next_health(&mut watch_health(&setup, "").await).await, Some(ServingStatus::NotServing));
 }

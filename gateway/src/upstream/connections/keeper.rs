@@ -1,6 +1,6 @@
 //! Opens an endpoint's connections and looks after them, as [`ConnectionLifecycle`] decides.
 
-use std::{collections::HashMap, io, sync::Arc};
+use std::{collections::HashMap, io, sync::Arc, time::Duration};
 
 use http::HeaderValue;
 use tokio::{
@@ -30,6 +30,8 @@ use crate::{
 
 /// An additional connection is closed after this many probe intervals without calls.
 const IDLE_INTERVALS: usize = 12;
+/// How often a member that reports NOT_SERVING is probed. It must be back in use when the next one is defragmented.
+const NOT_SERVING_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Reports from the task of a connection to the keeper.
 enum ConnectionReport {
@@ -261,6 +263,9 @@ impl ConnectionTask {
             if self.endpoint.connections.is_regular(connection) {
                 let probe_timeout = self.endpoint.round_trip.extend(PROBE_TIMEOUT);
                 let health = upstream_timeout(probe_timeout, probe(connection, &self.via)).await.ok();
+                if health.as_ref().is_some_and(|health| health.is_not_serving) {
+                    probing.reset_after(NOT_SERVING_INTERVAL);
+                }
                 if !connection.sender.is_closed() {
                     self.report(ConnectionReport::Answers(health.is_some()));
                     self.endpoint.record_health(health.unwrap_or(EndpointHealth::of(EndpointRank::Doubtful)));

@@ -184,7 +184,7 @@ impl PoolState {
         let (mut rest, mut reports) = (tried, FuturesOrdered::new());
         while let Some(endpoint) = self.candidate(endpoints, scope, start_index, rest) {
             rest.add(endpoint);
-            reports.push_back(async move { (leader_report(endpoint).await, endpoint) });
+            reports.push_back(async move { (endpoint.liveness.for_choice(leader_report(endpoint).await), endpoint) });
         }
         let (mut best, mut before) = (None::<BestMember<'e>>, tried);
         while let Some((report, endpoint)) = reports.next().await {

@@ -173,6 +173,7 @@ impl PoolState {
                 leader_report(first_endpoint),
                 self.best_member(&endpoints, Scope::Cluster, read.start_index, tried)
             );
+            let report = first_endpoint.liveness.for_choice(report);
             if let Some((other_report, ..)) = other {
                 // The other member has answered before the first one counted as silent.
                 first_endpoint.liveness.leave_for(other_report);

@@ -61,7 +61,7 @@ pub(crate) async fn leader_report(endpoint: &Arc<Endpoint>) -> LeaderReport {
 /// beside this one, so that the calls of a busy gateway do not take twice as long.
 pub(crate) fn may_send_unchecked(endpoint: &Arc<Endpoint>) -> bool {
     if endpoint.liveness.has_recent_leader() {
-        return true;
+        return !endpoint.liveness.is_impaired();
     }
     let is_trusted = endpoint.round_trip.get() >= DISTANT
         && endpoint.present_rank() == EndpointRank::Good
@@ -75,9 +75,11 @@ pub(crate) fn may_send_unchecked(endpoint: &Arc<Endpoint>) -> bool {
 
 async fn check_leader(endpoint: Arc<Endpoint>) {
     let began = Instant::now();
-    let check = async { read_report(send_to(&endpoint, *leader_check()).await).await };
-    let report = upstream_timeout(LEADER_CHECK_MAX, check).await.unwrap_or(LeaderReport::Unknown);
+    let check = async { read_check(send_to(&endpoint, *leader_check()).await).await };
+    let (report, is_not_serving) =
+        upstream_timeout(LEADER_CHECK_MAX, check).await.unwrap_or((LeaderReport::Unknown, false));
     if report != LeaderReport::Unknown {
+        endpoint.liveness.set_not_serving(is_not_serving);
         endpoint.round_trip.record(began.elapsed());
     }
     endpoint.liveness.end_check(report);
@@ -85,16 +87,25 @@ async fn check_leader(endpoint: Arc<Endpoint>) {
 
 /// Returns what the result of a leader check says about the member's leader.
 pub(crate) async fn read_report(result: Result<Box<Response>, CallFailure>) -> LeaderReport {
-    let Ok(response) = result else { return LeaderReport::Unknown };
-    let Ok(Err(trailers)) = response::unary(response).await else { return LeaderReport::HasLeader };
-    let status = response::status(&trailers);
-    match status.code() {
+    read_check(result).await.0
+}
+
+/// Like [`read_report`], and also returns whether the member has reported NOT_SERVING.
+async fn read_check(result: Result<Box<Response>, CallFailure>) -> (LeaderReport, bool) {
+    let Ok(response) = result else { return (LeaderReport::Unknown, false) };
+    let status = match response::unary(response).await {
+        Ok(Ok((message, _))) => return (LeaderReport::HasLeader, response::is_not_serving(&message)),
+        Ok(Err(trailers)) => response::status(&trailers),
+        Err(_) => return (LeaderReport::HasLeader, false),
+    };
+    let report = match status.code() {
         _ if Error::NoLeader.matches(&status) => LeaderReport::Leaderless,
         // This error says nothing about the leader.
         Code::Unavailable => LeaderReport::Unknown,
         // The member looks for its leader first, so any other error means that it has one.
         _ => LeaderReport::HasLeader,
-    }
+    };
+    (report, false)
 }
 
 /// Returns the report of the member behind one connection, if it can be asked and answers in time.

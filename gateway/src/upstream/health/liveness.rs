@@ -55,6 +55,8 @@ pub(crate) struct MemberLiveness {
     is_lost: AtomicBool,
     /// Set if the member last reported that it has no leader.
     is_leaderless: AtomicBool,
+    /// Set if the last leader check or probe was answered with NOT_SERVING, as etcd can do during a defragmentation.
+    is_not_serving: AtomicBool,
     /// Set while a leader check is under way.
     is_checking: AtomicBool,
     pub(crate) write_silence: WriteSilence,
@@ -79,6 +81,7 @@ impl Default for MemberLiveness {
             is_stalled: AtomicBool::new(false),
             is_lost: AtomicBool::new(false),
             is_leaderless: AtomicBool::new(false),
+            is_not_serving: AtomicBool::new(false),
             is_checking: AtomicBool::new(false),
             write_silence: WriteSilence::default(),
             answered: watch::Sender::new(LeaderReport::Unknown),
@@ -149,6 +152,7 @@ impl MemberLiveness {
     /// Records the result of a probe.
     pub(crate) fn probed(&self, health: &EndpointHealth) {
         self.is_leaderless.store(health.rank == EndpointRank::Leaderless, Ordering::Relaxed);
+        self.set_not_serving(health.is_not_serving);
     }
 
     /// Returns whether the member leaves a leader check unanswered that a working member would have answered.
@@ -169,17 +173,32 @@ impl MemberLiveness {
         self.is_leaderless.load(Ordering::Relaxed) || self.is_stalled.load(Ordering::Relaxed)
     }
 
+    /// Records whether the member has answered a leader check with NOT_SERVING.
+    pub(crate) fn set_not_serving(&self, is_not_serving: bool) {
+        self.is_not_serving.store(is_not_serving, Ordering::Relaxed);
+    }
+
+    /// Returns whether the member answers, but another one that has a leader is more useful.
+    pub(crate) fn is_impaired(&self) -> bool {
+        self.is_leaderless() || self.is_not_serving.load(Ordering::Relaxed)
+    }
+
+    /// Returns what a report is worth for choosing a member. One that does not serve counts as having no leader.
+    pub(crate) fn for_choice(&self, report: LeaderReport) -> LeaderReport {
+        if self.is_not_serving.load(Ordering::Relaxed) { report.min(LeaderReport::Leaderless) } else { report }
+    }
+
     /// Makes calls prefer other members for this time.
     pub(crate) fn avoid(&self, duration: Duration) {
         self.avoided_until_ms.fetch_max(self.now_ms() + duration.as_millis() as u64, Ordering::Relaxed);
     }
 
-    /// Returns the rank from the last probe, or a worse one if the member is silent, avoided or has no leader now.
+    /// Returns the rank from the last probe, or a worse one if the member is silent, avoided or impaired now.
     pub(crate) fn rank(&self, probed: EndpointRank) -> EndpointRank {
         let avoided_until_ms = self.avoided_until_ms.load(Ordering::Relaxed);
         if self.is_silent() || (avoided_until_ms > 0 && self.now_ms() < avoided_until_ms) {
             probed.max(EndpointRank::Doubtful)
-        } else if self.is_leaderless() {
+        } else if self.is_impaired() {
             probed.max(EndpointRank::Leaderless)
         } else {
             probed
@@ -208,7 +227,7 @@ impl MemberLiveness {
 
     /// Notifies `left` if another member, which gave the report `other`, is more useful than this one.
     pub(crate) fn leave_for(&self, other: LeaderReport) {
-        if self.is_silent() || (other == LeaderReport::HasLeader && self.is_leaderless()) {
+        if self.is_silent() || (other == LeaderReport::HasLeader && self.is_impaired()) {
             self.left.send_replace(());
         }
     }

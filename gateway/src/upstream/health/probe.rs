@@ -16,6 +16,7 @@ use forebay_proto::{
     health::{HealthCheckRequest, HealthCheckResponse, health_check_response::ServingStatus},
     methods::{HEALTH_CHECK, RANGE, STATUS, WATCH},
 };
+use futures::FutureExt as _;
 use prost::Message;
 use tokio::time::Instant;
 use tonic::{Code, Status};
@@ -50,21 +51,23 @@ pub(crate) async fn probe(connection: &Arc<Connection>, via: &http::HeaderValue)
         if !checked.as_ref().is_err_and(|status| status.code() == Code::Unavailable) {
             connection.endpoint.round_trip.record(began.elapsed());
         }
-        checked
+        match checked {
+            Ok(response) if response.status() != ServingStatus::Serving => {
+                Err(EndpointHealth { is_not_serving: true, ..EndpointHealth::of(EndpointRank::Doubtful) })
+            }
+            Err(status) if is_loop(&status) => Err(EndpointHealth::of(EndpointRank::Ourselves)),
+            Err(status) if status.code() == Code::Unavailable => Err(EndpointHealth::failed(&status)),
+            // Not every etcd-compatible server has the service.
+            Ok(_) | Err(_) => Ok(()),
+        }
     };
-    // Calls are sent together, because a distant member would not answer one after the other in time.
-    let (checked, status) =
-        tokio::join!(check, call_unary::<StatusResponse>(connection, STATUS, &StatusRequest {}, via));
-    let serving = match checked {
-        Ok(response) => response.status() == ServingStatus::Serving,
-        Err(status) if is_loop(&status) => return EndpointHealth::of(EndpointRank::Ourselves),
-        Err(status) if status.code() == Code::Unavailable => return EndpointHealth::failed(&status),
-        // Not every etcd-compatible server has the service.
-        Err(_) => true,
+    // Calls are sent together, because a distant member would not answer one after the other in time. A failed check
+    // ends both, because etcd returns no status while it defragments.
+    let status = call_unary::<StatusResponse>(connection, STATUS, &StatusRequest {}, via).map(Ok);
+    let status = match tokio::try_join!(check, status) {
+        Ok(((), status)) => status,
+        Err(health) => return health,
     };
-    if !serving {
-        return EndpointHealth::of(EndpointRank::Doubtful);
-    }
     match status {
         Ok(status) => {
             let rank = match (status.is_learner, status.leader) {
@@ -73,7 +76,7 @@ pub(crate) async fn probe(connection: &Arc<Connection>, via: &http::HeaderValue)
                 (false, _) => EndpointRank::Good,
             };
             let ResponseHeader { cluster_id, member_id, .. } = status.header.unwrap_or_default();
-            EndpointHealth { rank, status: Some(Arc::new(status)), cluster_id, member_id, error: None }
+            EndpointHealth { status: Some(Arc::new(status)), cluster_id, member_id, ..EndpointHealth::of(rank) }
         }
         Err(status) if is_loop(&status) => EndpointHealth::of(EndpointRank::Ourselves),
         Err(status) if status.code() == Code::Unavailable => EndpointHealth::failed(&status),
@@ -81,7 +84,7 @@ pub(crate) async fn probe(connection: &Arc<Connection>, via: &http::HeaderValue)
         Err(status) if Error::UserEmpty.matches(&status) => {
             let (header, rank) = tokio::join!(header_by_refusal(connection, via), rank_by_refusal(connection, via));
             let ResponseHeader { cluster_id, member_id, .. } = header.unwrap_or_default();
-            EndpointHealth { rank, status: None, cluster_id, member_id, error: None }
+            EndpointHealth { cluster_id, member_id, ..EndpointHealth::of(rank) }
         }
         // The member responds. Its refusal to return a status is no reason to avoid it.
         Err(_) => EndpointHealth::of(EndpointRank::Good),

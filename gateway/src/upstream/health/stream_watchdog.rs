@@ -18,22 +18,22 @@ pub(crate) const STREAM_INTERVAL: Duration = Duration::from_millis(500);
 /// Ends the clients' watch and keep-alive streams at an unusable member, if another member can serve them. The clients
 /// open them again. This never returns.
 pub(crate) async fn move_client_streams(endpoint: &Arc<Endpoint>, all: &ArcSwap<Vec<Arc<Endpoint>>>) {
-    let mut leaderless_since = None;
+    let mut impaired_since = None;
     loop {
         sleep(STREAM_INTERVAL).await;
         if !endpoint.liveness.has_client_streams() || all.load().len() == 1 {
-            leaderless_since = None;
+            impaired_since = None;
             continue;
         }
         // The state is read instead of the report, because it also has the answers that came late.
         leader_report(endpoint).await;
-        leaderless_since = endpoint.liveness.is_leaderless().then(|| leaderless_since.unwrap_or_else(Instant::now));
-        let unusable_for = leaderless_since.map_or_else(|| endpoint.liveness.silent_for(), |since| since.elapsed());
+        impaired_since = endpoint.liveness.is_impaired().then(|| impaired_since.unwrap_or_else(Instant::now));
+        let unusable_for = impaired_since.map_or_else(|| endpoint.liveness.silent_for(), |since| since.elapsed());
         let is_unusable = unusable_for >= UNUSABLE_MAX || endpoint.rank() == EndpointRank::Foreign;
         if is_unusable && other_has_leader(endpoint, &all.load_full()).await {
             tracing::warn!(endpoint = %endpoint.address, "moving the streams of clients away from an unusable endpoint");
             endpoint.liveness.move_client_streams();
-            leaderless_since = None;
+            impaired_since = None;
         }
     }
 }
@@ -41,6 +41,7 @@ pub(crate) async fn move_client_streams(endpoint: &Arc<Endpoint>, all: &ArcSwap<
 /// Returns whether another member could serve the streams. The rank rules out learners, which refuse them.
 async fn other_has_leader(endpoint: &Endpoint, all: &[Arc<Endpoint>]) -> bool {
     let others = all.iter().filter(|other| other.index != endpoint.index && other.rank() <= EndpointRank::Leaderless);
-    let reports: FuturesUnordered<_> = others.map(leader_report).collect();
+    let reports: FuturesUnordered<_> =
+        others.map(async |other| other.liveness.for_choice(leader_report(other).await)).collect();
     reports.any(async |report| report == LeaderReport::HasLeader).await
 }
