@@ -179,13 +179,13 @@ pub(crate) async fn unary_of_any_length(
 /// Replaces the message of a unary response. Its head and its trailers stay.
 pub(crate) async fn rewrite_unary(
     response: Box<Response>,
-    rewrite: impl FnOnce(Bytes) -> Result<Bytes, CallFailure>,
+    rewrite: impl AsyncFnOnce(Bytes) -> Result<Bytes, CallFailure>,
 ) -> Result<Box<Response>, CallFailure> {
     let (mut head, body) = response.into_parts();
     let body = match unary(Response::from_parts(head.clone(), body).into()).await? {
         Ok((message, trailers)) => {
             head.headers.remove(CONTENT_LENGTH);
-            Body::with_trailers(grpc::framed(&rewrite(message)?), trailers)
+            Body::with_trailers(grpc::framed(&rewrite(message).await?), trailers)
         }
         // The upstream returned only a status. Pass it on as a trailers-only response.
         Err(trailers) => {

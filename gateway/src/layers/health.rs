@@ -68,10 +68,11 @@ impl<S: Handler> Handler for HealthLayer<S> {
     }
 }
 
-/// Replaces a member's NOT_SERVING by the state of all endpoints.
+/// Replaces a member's NOT_SERVING by SERVING if another member serves.
 async fn correct_check(response: Box<Response>, pool: &Pool) -> Result<Box<Response>, CallFailure> {
-    response::rewrite_unary(response, |message| {
-        Ok(if response::is_not_serving(&message) { encode(serving_status(pool)) } else { message })
+    response::rewrite_unary(response, async |message| {
+        let is_wrong = response::is_not_serving(&message) && pool.check_serving().await;
+        Ok(if is_wrong { encode(ServingStatus::Serving) } else { message })
     })
     .await
 }
@@ -94,7 +95,7 @@ async fn watch(request: Request, pool: &Pool) -> Result<Box<Response>, CallFailu
 }
 
 fn serving_status(pool: &Pool) -> ServingStatus {
-    if pool.fault().is_none() { ServingStatus::Serving } else { ServingStatus::NotServing }
+    if pool.is_serving() { ServingStatus::Serving } else { ServingStatus::NotServing }
 }
 
 fn encode(status: ServingStatus) -> Bytes {

@@ -57,7 +57,7 @@ impl<S: Handler> Handler for MemberListLayer<S> {
         if client_urls.is_empty() || wants_member_urls {
             return Ok(response);
         }
-        let replace_urls = |list| rewrite(list, &client_urls).map_err(|error| CallFailure::Broken(error.into()));
+        let replace_urls = async |list| rewrite(list, &client_urls).map_err(|error| CallFailure::Broken(error.into()));
         response::rewrite_unary(response, replace_urls).boxed().await
     }
 }

@@ -112,6 +112,12 @@ impl Endpoint {
         self.is_connected() && self.rank() == EndpointRank::Good
     }
 
+    /// Returns true if the endpoint takes calls, however slowly.
+    pub(super) fn is_serving(&self) -> bool {
+        let is_refusing = self.liveness.is_not_serving() || self.health.load().error.is_some();
+        self.is_connected() && self.rank() < EndpointRank::Ourselves && !is_refusing
+    }
+
     /// The member of the cluster to which the endpoint leads, or has led last.
     pub(super) fn member_id(&self) -> Option<u64> {
         Some(self.hidden_members.last_member_id()).filter(|id| *id != 0 && !self.cluster.is_foreign(self.index))

@@ -10,6 +10,7 @@ use std::{
 
 use arc_swap::ArcSwapOption;
 use forebay_proto::{Error, etcdserverpb::StatusResponse};
+use futures::{StreamExt as _, future, stream::FuturesUnordered};
 use http::HeaderValue;
 use tokio::{
     sync::{Semaphore, watch},
@@ -25,7 +26,7 @@ use super::{
     forward::{
         hedging::REPEATED_MAX, removal::LeaderTransfer, retry_budget::RetryBudget, unread_responses::UnreadResponses,
     },
-    health::write_silence::WriteSilence,
+    health::{leader_check::leader_report, liveness::LeaderReport, write_silence::WriteSilence},
 };
 use crate::{gateway_id::GatewayId, metrics::Metrics};
 
@@ -119,6 +120,18 @@ impl Pool {
 
     pub(crate) fn endpoint_count(&self) -> usize {
         self.0.endpoints.load().len()
+    }
+
+    /// Returns true if any endpoint takes calls, as far as the last checks have shown.
+    pub(crate) fn is_serving(&self) -> bool {
+        self.0.endpoints.load().iter().any(|endpoint| endpoint.is_serving())
+    }
+
+    /// Like [`Pool::is_serving`], but asks the members now.
+    pub(crate) async fn check_serving(&self) -> bool {
+        let endpoints = Arc::clone(&self.0.endpoints.load());
+        let serves = async |endpoint| leader_report(endpoint).await != LeaderReport::Unknown && endpoint.is_serving();
+        endpoints.iter().map(serves).collect::<FuturesUnordered<_>>().any(future::ready).await
     }
 
     /// Replaces the endpoints by those that the cluster's member list names, as soon as one of them can be reached.

@@ -98,6 +98,8 @@ struct Inner {
     frozen: watch::Sender<usize>,
     /// How long the member takes to answer a leader check.
     check_delay: Mutex<Duration>,
+    /// Set while the member answers no request for its status.
+    is_status_stalled: AtomicBool,
     /// Set while the member answers health checks with NOT_SERVING.
     is_not_serving: AtomicBool,
     /// The number of health checks that get a load balancer's 502 from now on.
@@ -127,6 +129,7 @@ impl FakeMember {
             streams_max: AtomicU32::new(STREAMS_MAX),
             frozen: watch::Sender::new(0),
             check_delay: Mutex::default(),
+            is_status_stalled: AtomicBool::new(false),
             is_not_serving: AtomicBool::new(false),
             lost_checks: AtomicUsize::new(0),
             acts: Mutex::default(),
@@ -187,7 +190,13 @@ impl FakeMember {
         *self.0.check_delay.lock() = delay;
     }
 
+    pub(crate) fn set_status_stalled(&self, is_stalled: bool) {
+        self.0.is_status_stalled.store(is_stalled, Ordering::SeqCst);
+    }
+
+    /// With `false`, the member behaves like an etcd that defragments with `StopGRPCServiceOnDefrag`.
     pub(crate) fn set_serving(&self, serves: bool) {
+        self.set_status_stalled(!serves);
         self.0.is_not_serving.store(!serves, Ordering::SeqCst);
     }
 
@@ -288,6 +297,11 @@ impl FakeMember {
             if !delay.is_zero() {
                 time::sleep(delay).await;
             }
+            if self.0.status.lock().is_learner {
+                let refusal = Error::NotSupportedForLearner;
+                reply(&mut respond, None, refusal.code() as i32, refusal.message());
+                return Some(());
+            }
             match self.0.status.lock().leader == 0 && request.headers().contains_key("hasleader") {
                 true => reply(&mut respond, None, Error::NoLeader.code() as i32, Error::NoLeader.message()),
                 false if self.0.is_not_serving.load(Ordering::SeqCst) => {
@@ -307,6 +321,10 @@ impl FakeMember {
         }
         let is_read = path == "/etcdserverpb.KV/Range" && has_auth;
         if probing && (is_read || path == "/etcdserverpb.Maintenance/Status") {
+            if self.0.is_status_stalled.load(Ordering::SeqCst) {
+                let _ = std::future::poll_fn(|cx| respond.poll_reset(cx)).await;
+                return Some(());
+            }
             let status = self.0.status.lock().clone();
             let refused = if is_read && status.is_learner {
                 Some(Error::NotSupportedForLearner)

@@ -42,6 +42,10 @@ async fn the_health_stream_reports_serving_while_any_endpoint_takes_calls() {
         fake.set_up(true);
         setup.all_connected().await;
     }
+    setup.fakes.iter().for_each(|fake| fake.set_status_stalled(true));
+    assert_eq!(next_health(&mut stream).await, None, "slow members still take calls");
+    setup.fakes.iter().for_each(|fake| fake.set_status_stalled(false));
+
     setup.fakes.iter().for_each(|fake| fake.set_up(false));
     assert_eq!(next_health(&mut stream).await, Some(ServingStatus::NotServing));
     setup.fakes[1].set_up(true);
@@ -60,7 +64,7 @@ async fn a_health_check_reports_serving_while_any_endpoint_takes_calls() {
         assert_eq!(check_health(&setup).await, ServingStatus::Serving);
     }
     setup.fakes[1].set_serving(false);
-    sleep(Duration::from_secs(6)).await;
+    sleep(Duration::from_millis(200)).await;
     assert_eq!(check_health(&setup).await, ServingStatus::NotServing);
 }
 
@@ -110,4 +114,14 @@ async fn the_streams_of_clients_leave_a_member_that_does_not_serve_if_another_do
         assert!(timeout(Duration::from_secs(2), responses.next()).await.is_err(), "a short pause ends no stream");
         assert_eq!(timeout(Duration::from_secs(1), responses.next()).await.is_ok(), is_moved);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_learner_is_no_better_than_a_member_that_does_not_serve() {
+    let setup = Setup::new(2).await;
+    setup.fakes[1].set_status(|status| status.is_learner = true);
+    sleep(Duration::from_secs(6)).await;
+    setup.fakes[0].set_serving(false);
+    assert_eq!(call(&setup.gateway.api(), request(PUT, "p")).await.status().0, 0);
+    assert_eq!(setup.fakes.iter().map(|fake| fake.received().len()).collect::<Vec<_>>(), [1, 0]);
 }

@@ -90,7 +90,7 @@ pub(crate) async fn read_report(result: Result<Box<Response>, CallFailure>) -> L
     read_check(result).await.0
 }
 
-/// Like [`read_report`], and also returns whether the member has reported NOT_SERVING.
+/// Like [`read_report`], and also returns whether the member has reported NOT_SERVING or is a learner.
 async fn read_check(result: Result<Box<Response>, CallFailure>) -> (LeaderReport, bool) {
     let Ok(response) = result else { return (LeaderReport::Unknown, false) };
     let status = match response::unary(response).await {
@@ -105,7 +105,7 @@ async fn read_check(result: Result<Box<Response>, CallFailure>) -> (LeaderReport
         // The member looks for its leader first, so any other error means that it has one.
         _ => LeaderReport::HasLeader,
     };
-    (report, false)
+    (report, Error::NotSupportedForLearner.matches(&status))
 }
 
 /// Returns the report of the member behind one connection, if it can be asked and answers in time.

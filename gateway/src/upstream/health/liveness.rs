@@ -55,7 +55,8 @@ pub(crate) struct MemberLiveness {
     is_lost: AtomicBool,
     /// Set if the member last reported that it has no leader.
     is_leaderless: AtomicBool,
-    /// Set if the last leader check or probe was answered with NOT_SERVING, as etcd can do during a defragmentation.
+    /// Set if the member last reported NOT_SERVING, as etcd can during a defragmentation, or refused a leader check as
+    /// a learner.
     is_not_serving: AtomicBool,
     /// Set while a leader check is under way.
     is_checking: AtomicBool,
@@ -173,19 +174,22 @@ impl MemberLiveness {
         self.is_leaderless.load(Ordering::Relaxed) || self.is_stalled.load(Ordering::Relaxed)
     }
 
-    /// Records whether the member has answered a leader check with NOT_SERVING.
+    pub(crate) fn is_not_serving(&self) -> bool {
+        self.is_not_serving.load(Ordering::Relaxed)
+    }
+
     pub(crate) fn set_not_serving(&self, is_not_serving: bool) {
         self.is_not_serving.store(is_not_serving, Ordering::Relaxed);
     }
 
     /// Returns whether the member answers, but another one that has a leader is more useful.
     pub(crate) fn is_impaired(&self) -> bool {
-        self.is_leaderless() || self.is_not_serving.load(Ordering::Relaxed)
+        self.is_leaderless() || self.is_not_serving()
     }
 
     /// Returns what a report is worth for choosing a member. One that does not serve counts as having no leader.
     pub(crate) fn for_choice(&self, report: LeaderReport) -> LeaderReport {
-        if self.is_not_serving.load(Ordering::Relaxed) { report.min(LeaderReport::Leaderless) } else { report }
+        if self.is_not_serving() { report.min(LeaderReport::Leaderless) } else { report }
     }
 
     /// Makes calls prefer other members for this time.

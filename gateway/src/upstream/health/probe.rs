@@ -16,7 +16,7 @@ use forebay_proto::{
     health::{HealthCheckRequest, HealthCheckResponse, health_check_response::ServingStatus},
     methods::{HEALTH_CHECK, RANGE, STATUS, WATCH},
 };
-use futures::FutureExt as _;
+use futures::{FutureExt as _, TryFutureExt as _};
 use prost::Message;
 use tokio::time::Instant;
 use tonic::{Code, Status};
@@ -61,10 +61,14 @@ pub(crate) async fn probe(connection: &Arc<Connection>, via: &http::HeaderValue)
             Ok(_) | Err(_) => Ok(()),
         }
     };
-    // Calls are sent together, because a distant member would not answer one after the other in time. A failed check
-    // ends both, because etcd returns no status while it defragments.
+    // Calls are sent together, because a distant member would not answer one after the other in time. But etcd returns
+    // no status while it defragments, so a failed check ends both, and the next probes begin with the check alone.
     let status = call_unary::<StatusResponse>(connection, STATUS, &StatusRequest {}, via).map(Ok);
-    let status = match tokio::try_join!(check, status) {
+    let both = match connection.endpoint.health().is_not_serving {
+        true => check.and_then(|()| status.map_ok(|status| ((), status))).await,
+        false => tokio::try_join!(check, status),
+    };
+    let status = match both {
         Ok(((), status)) => status,
         Err(health) => return health,
     };
