@@ -24,8 +24,8 @@ use crate::{
 
 /// Largest request. It contains only the name of a service.
 const REQUEST_BYTES_MAX: usize = 4096;
-/// How long the first response waits for an endpoint, so that a gateway that is still connecting fails no calls.
-const FIRST_WAIT_MAX: Duration = Duration::from_secs(1);
+/// How long a stream waits for a connection to an endpoint, so that a gateway that is connecting fails no calls.
+const CONNECT_WAIT_MAX: Duration = Duration::from_secs(1);
 /// How often a stream looks for a change.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -80,11 +80,10 @@ async fn correct_check(response: Box<Response>, pool: &Pool) -> Result<Box<Respo
 /// Streams the state of all endpoints, and the new state at each change.
 async fn watch(request: Request, pool: &Pool) -> Result<Box<Response>, CallFailure> {
     let (_, check) = grpc::unary::<HealthCheckRequest>(request, REQUEST_BYTES_MAX).await?;
-    let _ = time::timeout(FIRST_WAIT_MAX, pool.ready()).await;
     let is_known = check.service.is_empty();
     let changes = stream::unfold((pool.clone(), None), move |(pool, reported)| async move {
         loop {
-            let status = if is_known { serving_status(&pool) } else { ServingStatus::ServiceUnknown };
+            let status = if is_known { serving_status(&pool).await } else { ServingStatus::ServiceUnknown };
             if Some(status) != reported {
                 return Some((Ok::<_, Status>(grpc::framed(&encode(status))), (pool, Some(status))));
             }
@@ -94,7 +93,8 @@ async fn watch(request: Request, pool: &Pool) -> Result<Box<Response>, CallFailu
     Ok(grpc::respond(Body::grpc_stream(changes)).into())
 }
 
-fn serving_status(pool: &Pool) -> ServingStatus {
+async fn serving_status(pool: &Pool) -> ServingStatus {
+    let _ = time::timeout(CONNECT_WAIT_MAX, pool.ready()).await;
     if pool.is_serving() { ServingStatus::Serving } else { ServingStatus::NotServing }
 }
 
