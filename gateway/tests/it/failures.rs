@@ -26,6 +26,7 @@ use crate::{
     client::{PUT, call, echoed_watch, request, within},
     fake::{FakeAction, FakeMember, GoAwayConnector, Setup},
     gateways::remote_gateway,
+    lifecycle::watch_at_one_of_two,
     local_member::MemberWithOutages,
 };
 
@@ -368,11 +369,7 @@ async fn writes_avoid_a_member_whose_disk_is_stalled_until_it_works_again() {
 #[tokio::test(start_paused = true)]
 async fn streams_leave_a_member_whose_disk_is_stalled_unless_all_disks_are() {
     for (stalled, is_moved) in [(1, true), (2, false)] {
-        let setup = Setup::new(2).await;
-        setup.fakes.iter().for_each(|fake| _ = fake.then(FakeAction::Echo));
-        let (_requests, mut responses) = echoed_watch(&setup.gateway.api()).await;
-        let mut fakes: Vec<&FakeMember> = setup.fakes.iter().collect();
-        fakes.sort_by_key(|fake| fake.received().is_empty());
+        let (setup, _requests, mut responses, fakes) = watch_at_one_of_two().await;
         fakes.iter().for_each(|fake| fake.forget());
         (0..100).for_each(|_| fakes[..stalled].iter().for_each(|fake| _ = fake.then(FakeAction::Stall)));
         for _ in 0..2 {

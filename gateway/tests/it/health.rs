@@ -11,8 +11,9 @@ use prost::Message as _;
 use tokio::time::{sleep, timeout};
 
 use crate::{
-    client::{PUT, Reader, call, echoed_watch, request},
+    client::{PUT, Reader, call, request},
     fake::{FakeAction, FakeMember, Setup},
+    lifecycle::watch_at_one_of_two,
 };
 
 async fn watch_health(setup: &Setup, service: &str) -> Reader {
@@ -105,11 +106,7 @@ async fn writes_avoid_a_member_as_long_as_it_does_not_serve() {
 #[tokio::test(start_paused = true)]
 async fn the_streams_of_clients_leave_a_member_that_does_not_serve_if_another_does() {
     for (not_serving, is_moved) in [(1, true), (2, false)] {
-        let setup = Setup::new(2).await;
-        setup.fakes.iter().for_each(|fake| _ = fake.then(FakeAction::Echo));
-        let (_requests, mut responses) = echoed_watch(&setup.gateway.api()).await;
-        let mut fakes: Vec<&FakeMember> = setup.fakes.iter().collect();
-        fakes.sort_by_key(|fake| fake.received().is_empty());
+        let (_setup, _requests, mut responses, fakes) = watch_at_one_of_two().await;
         fakes[..not_serving].iter().for_each(|fake| fake.set_serving(false));
         assert!(timeout(Duration::from_secs(2), responses.next()).await.is_err(), "a short pause ends no stream");
         assert_eq!(timeout(Duration::from_secs(1), responses.next()).await.is_ok(), is_moved);

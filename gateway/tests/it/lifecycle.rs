@@ -66,7 +66,7 @@ async fn an_endpoint_that_closes_every_connection_gets_no_calls_until_it_serves(
 }
 
 /// Opens a stream through a gateway with two members. Also returns the member that has it, and the other one.
-async fn watch_at_one_of_two() -> (Setup, Writer, Reader, [FakeMember; 2]) {
+pub(crate) async fn watch_at_one_of_two() -> (Setup, Writer, Reader, [FakeMember; 2]) {
     let setup = Setup::new(2).await;
     setup.fakes.iter().for_each(|fake| _ = fake.then(FakeAction::Echo));
     let (writer, watch) = echoed_watch(&setup.gateway.api()).await;

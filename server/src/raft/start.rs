@@ -455,7 +455,7 @@ fn configuration(applied: &AppliedPosition, recovered: &RecoveredLog) -> Result<
         return Ok(conf_state.clone());
     }
     let mut conf_state = recovered.snapshot.conf_state.clone().unwrap_or_default();
-    let is_change = |entry: &&Entry| entry.r#type == Some(1) && entry.index() <= applied.index;
+    let is_change = |entry: &&Entry| entry.r#type() == EntryType::EntryConfChange && entry.index() <= applied.index;
     for entry in recovered.entries.iter().filter(is_change) {
         let change = ConfChange::decode(entry.data.clone().unwrap_or_default())
             .map_err(|error| RaftError::Invariant(format!("the conf change at {} parses: {error}", entry.index())))?;

@@ -17,7 +17,7 @@ use crate::upstream::{
     connections::{StreamKind, StreamUnavailable, connection::ConnectionSlot},
     endpoint::Endpoint,
     health::{
-        leader_check::{leader_report, may_send_unchecked},
+        leader_check::{may_send_unchecked, report_for_choice},
         liveness::LeaderReport,
     },
     pool::{Pool, PoolState},
@@ -184,7 +184,7 @@ impl PoolState {
         let (mut rest, mut reports) = (tried, FuturesOrdered::new());
         while let Some(endpoint) = self.candidate(endpoints, scope, start_index, rest) {
             rest.add(endpoint);
-            reports.push_back(async move { (endpoint.liveness.for_choice(leader_report(endpoint).await), endpoint) });
+            reports.push_back(async move { (report_for_choice(endpoint).await, endpoint) });
         }
         let (mut best, mut before) = (None::<BestMember<'e>>, tried);
         while let Some((report, endpoint)) = reports.next().await {

@@ -29,7 +29,7 @@ use super::{
 use crate::upstream::{
     connections::connection::ConnectionSlot,
     endpoint::Endpoint,
-    health::{leader_check::leader_report, liveness::LeaderReport, stall_check},
+    health::{leader_check::report_for_choice, liveness::LeaderReport, stall_check},
     pool::PoolState,
 };
 
@@ -170,10 +170,9 @@ impl PoolState {
             time::sleep(pause).await;
             let endpoints = Arc::clone(&self.endpoints.load());
             let (report, other) = futures::join!(
-                leader_report(first_endpoint),
+                report_for_choice(first_endpoint),
                 self.best_member(&endpoints, Scope::Cluster, read.start_index, tried)
             );
-            let report = first_endpoint.liveness.for_choice(report);
             if let Some((other_report, ..)) = other {
                 // The other member has answered before the first one counted as silent.
                 first_endpoint.liveness.leave_for(other_report);

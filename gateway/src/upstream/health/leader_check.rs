@@ -55,6 +55,12 @@ pub(crate) async fn leader_report(endpoint: &Arc<Endpoint>) -> LeaderReport {
     report
 }
 
+/// Like [`leader_report`], for choosing a member: one that does not serve counts as having no leader.
+pub(crate) async fn report_for_choice(endpoint: &Arc<Endpoint>) -> LeaderReport {
+    let report = leader_report(endpoint).await;
+    if endpoint.liveness.is_not_serving() { report.min(LeaderReport::Leaderless) } else { report }
+}
+
 /// Returns true if a call that cannot be repeated may be sent to a member without waiting for a leader check.
 ///
 /// A distant member's confirmation is old when it arrives. If the member has just answered a call, the check runs

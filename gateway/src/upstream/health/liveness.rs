@@ -187,11 +187,6 @@ impl MemberLiveness {
         self.is_leaderless() || self.is_not_serving()
     }
 
-    /// Returns what a report is worth for choosing a member. One that does not serve counts as having no leader.
-    pub(crate) fn for_choice(&self, report: LeaderReport) -> LeaderReport {
-        if self.is_not_serving() { report.min(LeaderReport::Leaderless) } else { report }
-    }
-
     /// Makes calls prefer other members for this time.
     pub(crate) fn avoid(&self, duration: Duration) {
         self.avoided_until_ms.fetch_max(self.now_ms() + duration.as_millis() as u64, Ordering::Relaxed);

@@ -64,12 +64,12 @@ pub(crate) async fn probe(connection: &Arc<Connection>, via: &http::HeaderValue)
     // Calls are sent together, because a distant member would not answer one after the other in time. But etcd returns
     // no status while it defragments, so a failed check ends both, and the next probes begin with the check alone.
     let status = call_unary::<StatusResponse>(connection, STATUS, &StatusRequest {}, via).map(Ok);
-    let both = match connection.endpoint.health().is_not_serving {
-        true => check.and_then(|()| status.map_ok(|status| ((), status))).await,
-        false => tokio::try_join!(check, status),
+    let probed = match connection.endpoint.health().is_not_serving {
+        true => check.and_then(|()| status).await,
+        false => tokio::try_join!(check, status).map(|((), status)| status),
     };
-    let status = match both {
-        Ok(((), status)) => status,
+    let status = match probed {
+        Ok(status) => status,
         Err(health) => return health,
     };
     match status {

@@ -9,7 +9,11 @@ use arc_swap::ArcSwap;
 use futures::{StreamExt as _, stream::FuturesUnordered};
 use tokio::time::{Instant, sleep};
 
-use super::{EndpointRank, leader_check::leader_report, liveness::LeaderReport};
+use super::{
+    EndpointRank,
+    leader_check::{leader_report, report_for_choice},
+    liveness::LeaderReport,
+};
 use crate::upstream::{config::UNUSABLE_MAX, endpoint::Endpoint};
 
 /// How often a member is checked while it has streams of clients.
@@ -41,7 +45,6 @@ pub(crate) async fn move_client_streams(endpoint: &Arc<Endpoint>, all: &ArcSwap<
 /// Returns whether another member could serve the streams. The rank rules out learners, which refuse them.
 async fn other_has_leader(endpoint: &Endpoint, all: &[Arc<Endpoint>]) -> bool {
     let others = all.iter().filter(|other| other.index != endpoint.index && other.rank() <= EndpointRank::Leaderless);
-    let reports: FuturesUnordered<_> =
-        others.map(async |other| other.liveness.for_choice(leader_report(other).await)).collect();
+    let reports: FuturesUnordered<_> = others.map(report_for_choice).collect();
     reports.any(async |report| report == LeaderReport::HasLeader).await
 }
