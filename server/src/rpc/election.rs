@@ -6,10 +6,7 @@ use forebay_proto::{etcdserverpb::*, v3electionpb::*};
 use prost::Message as _;
 use tonic::Status;
 
-use super::{
-    concurrency::{self, WaitingKey},
-    local_client::LocalClient,
-};
+use super::{concurrency, local_client::LocalClient, waiting_key::WaitingKey};
 use crate::member::Member;
 
 pub(super) async fn campaign(member: &Member, request: Request) -> Result<Response, Status> {
@@ -21,30 +18,14 @@ pub(super) async fn campaign(member: &Member, request: Request) -> Result<Respon
 
 async fn win(caller: &LocalClient, request: CampaignRequest) -> Result<CampaignResponse, Status> {
     let lease = concurrency::session(caller, request.lease).await?;
-    let prefix = concurrency::prefix(&request.name);
-    let key = concurrency::key(&prefix, lease);
-    let own = RangeRequest { key: key.clone(), ..Default::default() };
-    let stood = caller
-        .txn(&TxnRequest {
-            compare: vec![concurrency::created_at(&key, 0)],
-            success: vec![concurrency::put(&key, request.value.clone(), lease)],
-            failure: vec![concurrency::get(own)],
-        })
-        .await?;
-    let created = concurrency::created(&stood);
-    let waiting_key = WaitingKey::new(caller, key.clone(), created);
-    let leader = LeaderKey { name: request.name, key, rev: created, lease };
-    if let Some(before) = concurrency::found(&stood, 0)
-        && before.value != request.value
-    {
-        put_value(caller, &leader, request.value).await?;
-    }
-    let waited = waiting_key.wait_until_first(&prefix).await;
+    let waiting_key = WaitingKey::put(caller, concurrency::prefix(&request.name), lease, Some(request.value)).await?;
+    let leader = LeaderKey { name: request.name, key: waiting_key.key(), rev: waiting_key.created, lease };
+    let (header, waited) = (Some(waiting_key.header), waiting_key.wait_until_first().await);
     // Delete the key only if the client stops waiting. After an error the key stays until its lease expires, as in
     // etcd.
     waiting_key.keep();
     waited?.ok_or_else(not_leader)?;
-    Ok(CampaignResponse { header: stood.header, leader: Some(leader) })
+    Ok(CampaignResponse { header, leader: Some(leader) })
 }
 
 pub(super) async fn proclaim(member: &Member, request: Request) -> Result<Response, Status> {
@@ -61,10 +42,11 @@ pub(super) async fn proclaim(member: &Member, request: Request) -> Result<Respon
 
 /// Replaces the value of a leader's key. Fails if the key no longer exists, or was created again.
 async fn put_value(caller: &LocalClient, leader: &LeaderKey, value: Bytes) -> Result<Option<ResponseHeader>, Status> {
+    let put = PutRequest { key: leader.key.clone(), value, lease: leader.lease, ..Default::default() };
     let answer = caller
         .txn(&TxnRequest {
             compare: vec![concurrency::created_at(&leader.key, leader.rev)],
-            success: vec![concurrency::put(&leader.key, value, leader.lease)],
+            success: vec![concurrency::put(put)],
             failure: Vec::new(),
         })
         .await?;
@@ -82,7 +64,7 @@ pub(super) async fn resign(member: &Member, request: Request) -> Result<Response
     let (parts, request) = grpc::unary::<ResignRequest>(request, member.config().max_message_bytes()).await?;
     let caller = LocalClient::new(member, parts)?;
     let leader = request.leader.ok_or_else(no_leader_named)?;
-    let delete = concurrency::delete(&leader.key, leader.rev);
+    let delete = concurrency::delete_if(concurrency::created_at(&leader.key, leader.rev));
     let answer = caller.with_deadline(caller.txn(&delete)).await?;
     Ok(grpc::reply_message(&ResignResponse { header: answer.header }))
 }

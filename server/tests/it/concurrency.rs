@@ -6,7 +6,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use forebay_proto::{
     etcdserverpb::{
-        AuthUserDeleteRequest, AuthUserDeleteResponse, DeleteRangeResponse, LeaseRevokeRequest, RangeResponse,
+        AuthUserDeleteRequest, AuthUserDeleteResponse, DeleteRangeResponse, LeaseRevokeRequest, PutRequest,
+        RangeResponse, StatusRequest,
     },
     v3electionpb::*,
     v3lockpb::*,
@@ -101,6 +102,50 @@ async fn the_holder_of_a_lock_gets_it_again_at_once() {
     let first: LockResponse = node.call(LOCK, &lock(1)).await.unwrap();
     let again: LockResponse = node.call(LOCK, &lock(1)).await.unwrap();
     assert_eq!((again.key, again.header), (first.key, first.header));
+}
+
+/// Waits until the key of lease 2 under the prefix `name` has this version.
+async fn has_version(node: &Node, name: &str, version: i64) {
+    let has_it = async || node.range(get(&format!("{name}/2"))).await.unwrap().kvs[0].version == version;
+    eventually("the key is put again", has_it).await;
+}
+
+/// Lease 2 calls twice, and one call ends while the other waits.
+async fn one_of_two_calls_ends<R: Message>(path: &str, name: &str, request: impl Fn(i64) -> R) {
+    let node = with_leases(3).await;
+    begin(&node, path, &request(1)).await.next_bytes().await.unwrap();
+    let gone = waiting(&node, path, &request(2)).await;
+    let _behind = waiting(&node, path, &request(3)).await;
+    let mut retry = begin(&node, path, &request(2)).await;
+    has_version(&node, name, 2).await;
+    let applied = async || node.status(StatusRequest {}).await.unwrap().raft_applied_index;
+    let before = applied().await;
+    gone.abandon();
+    eventually("the first call has tried to delete the key", async || applied().await > before).await;
+    assert_eq!(keys(&node).await.len(), 3, "{path}");
+    node.delete(delete(&format!("{name}/1"))).await.unwrap();
+    retry.next_bytes().await.unwrap();
+}
+
+#[tokio::test]
+async fn the_end_of_an_earlier_call_does_not_delete_the_key_of_its_retry() {
+    one_of_two_calls_ends(LOCK, "l", lock).await;
+    one_of_two_calls_ends(CAMPAIGN, "e", |lease| campaign(lease, "v")).await;
+}
+
+#[tokio::test]
+async fn a_call_that_gets_the_lock_puts_the_key_if_another_call_could_still_delete_it() {
+    let node = with_leases(2).await;
+    node.call::<LockResponse>(LOCK, &lock(1)).await.unwrap();
+    let mut second = waiting(&node, LOCK, &lock(2)).await;
+    // This stands for the put of an earlier call that a slow member proposes late.
+    node.put(PutRequest { lease: 2, ..put("l/2", "v") }).await.unwrap();
+    node.delete(delete("l/1")).await.unwrap();
+    second.next::<LockResponse>().await.unwrap();
+    // A member cannot tell this call from the retry of one that has ended elsewhere.
+    node.call::<LockResponse>(LOCK, &lock(2)).await.unwrap();
+    let held = node.everything().await.remove(0);
+    assert_eq!((held.version, held.value, held.lease), (4, bytes("v"), 2));
 }
 
 #[tokio::test]
