@@ -199,6 +199,14 @@ impl StateMachine for Replica {
         self.waiters.refuse(proposal, Err(error));
     }
 
+    fn proposed(&mut self, proposals: impl Iterator<Item = u64>, term: u64) {
+        self.waiters.record_term(proposals, term);
+    }
+
+    fn abandon_before(&mut self, term: u64) {
+        self.waiters.abandon_before(term, || Err(Error::TimeoutDueToLeaderFail));
+    }
+
     fn leader_changed(&mut self, leadership: Leadership) {
         let mut lessor = self.lessor.lock();
         match leadership.is_settled {

@@ -43,6 +43,8 @@ pub struct Waiters<T> {
 struct Waiter<T> {
     reply: oneshot::Sender<T>,
     deadline: Instant,
+    /// The term of the leader that has got the request, if any has.
+    term: Option<u64>,
     /// False if the caller only needs to know that its request was applied or refused.
     needs_response: bool,
     /// The span of the way through raft, if the call is traced.
@@ -59,8 +61,19 @@ impl<T> Waiters<T> {
     /// Begins to wait for the request `id`. The receiver fails if `deadline` passes first.
     pub fn register(&self, id: u64, deadline: Instant) -> oneshot::Receiver<T> {
         let (reply, receiver) = oneshot::channel();
-        self.waiting.lock().insert(id, Waiter { reply, deadline, needs_response: true, span: trace::part("raft") });
+        let waiter = Waiter { reply, deadline, term: None, needs_response: true, span: trace::part("raft") };
+        self.waiting.lock().insert(id, waiter);
         receiver
+    }
+
+    /// Notes that these requests were given to the leader of `term`.
+    pub fn record_term(&self, ids: impl IntoIterator<Item = u64>, term: u64) {
+        let mut waiting = self.waiting.lock();
+        for id in ids {
+            if let Some(waiter) = waiting.get_mut(&id) {
+                waiter.term = Some(term);
+            }
+        }
     }
 
     /// Notes that the caller of this request does not read the data in its outcome.
@@ -108,6 +121,14 @@ impl<T> Waiters<T> {
         if let Some(waiter) = self.waiting.lock().remove(&id) {
             self.failed.fetch_add(1, Ordering::Relaxed);
             let _ = waiter.reply.send(outcome);
+        }
+    }
+
+    /// Sends an outcome to the callers whose requests were given to a leader before `term`.
+    pub fn abandon_before(&self, term: u64, outcome: impl Fn() -> T) {
+        for (_, waiter) in self.waiting.lock().extract_if(|_, waiter| waiter.term.is_some_and(|given| given < term)) {
+            self.failed.fetch_add(1, Ordering::Relaxed);
+            let _ = waiter.reply.send(outcome());
         }
     }
 
@@ -189,6 +210,17 @@ mod tests {
         waiters.expire(now);
         waiters.refuse(3, ());
         assert_eq!(waiters.failed(), 2);
+    }
+
+    #[test]
+    fn only_requests_that_an_earlier_leader_has_got_are_abandoned() {
+        let (waiters, now) = (Waiters::default(), Instant::now());
+        let receivers = [1, 2, 3].map(|id| waiters.register(id, now));
+        waiters.record_term([1], 4);
+        waiters.record_term([2], 5);
+        waiters.abandon_before(5, || "lost");
+        assert_eq!(receivers.map(|mut receiver| receiver.try_recv().ok()), [Some("lost"), None, None]);
+        assert_eq!((waiters.len(), waiters.failed()), (2, 1));
     }
 
     #[test]

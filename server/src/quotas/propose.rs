@@ -49,8 +49,12 @@ impl Member {
                 return self.wait_for(id, deadline, |raft| raft.propose(proposal)).await;
             }
             if let Some(term) = self.admit(request, id, deadline).await? {
-                let proposal = Proposal { id, data, term: Some(term) };
-                return self.propose_admitted(id, deadline, |raft| raft.propose(proposal)).await;
+                let proposal = Proposal { id, data: data.clone(), term: Some(term) };
+                match self.propose_admitted(id, deadline, |raft| raft.propose(proposal)).await? {
+                    // The request is not in the log, so the next leader decides.
+                    Some(Err(Error::LeaderChanged)) => {}
+                    result => return Ok(result),
+                }
             }
             if let Some(url) = self.leader_url()
                 && let Some(result) = self.propose_at(&url, id, data.clone(), deadline).await?
@@ -161,6 +165,7 @@ impl Member {
     ) -> Result<Option<Option<ApplyResult>>, Status> {
         let term = self.raft_status().term;
         let mut applied = self.0.waiters.register(id, deadline.at());
+        self.0.waiters.record_term([id], term);
         let (body, left) = (Body::full(data.clone()), deadline.left(Instant::now()));
         let headers = self.0.peers.identity().headers();
         let (client, leader) = (self.0.peers.client().clone(), url.to_owned());

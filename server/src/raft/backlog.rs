@@ -1,8 +1,8 @@
 //! Proposals that the raft thread has received but not yet proposed to raft.
 //!
-//! Usually they leave at once, in batches. They wait while there is no leader, as in etcd, and while earlier ones are
-//! stuck on a slow link. But they wait no longer than their clients do. Otherwise a write could take effect minutes
-//! after its client was told that it timed out, and the retries would fill the memory.
+//! Usually they leave at once, in batches. They wait while leadership changes, and while earlier ones are stuck on a
+//! slow link. But they wait no longer than their clients do. Otherwise a write could take effect minutes after its
+//! client was told that it timed out, and the retries would fill the memory.
 
 use std::{
     collections::VecDeque,

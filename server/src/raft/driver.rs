@@ -58,6 +58,10 @@ pub(crate) struct Driver<S, T> {
     pub(super) reads: ReadIndexRounds,
     pub(super) backlog: Backlog,
     pub(super) uncommitted: UncommittedProposals,
+    /// The number of ticks until the proposals from before the term of the last applied entry are abandoned.
+    pub(super) abandon_in: usize,
+    /// The term for which `abandon_in` counts.
+    pub(super) applied_term: u64,
     pub(super) group_commit: GroupCommit,
     /// While a batch is delayed: the number of proposals to wait for, and the time when the wait ends.
     pub(super) gathering: Option<(usize, Instant)>,
@@ -76,6 +80,8 @@ pub(crate) struct Driver<S, T> {
     pub(super) applying_conf_change: Option<(u64, u64)>,
     /// The times of the first and the last heartbeat in a row that showed that this member has lost a part of its log.
     pub(super) lost_log_heartbeats: Option<(Instant, Instant)>,
+    /// The same for appends that contradicted a committed entry.
+    pub(super) diverged_appends: Option<(Instant, Instant)>,
     pub(super) transfers: SnapshotTransfers,
     /// Snapshots for followers that wait for their db.
     pub(super) unsent_snapshots: Vec<(Message, PendingSnapshotData)>,
@@ -163,6 +169,7 @@ impl<S: StateMachine, T: Transport> Driver<S, T> {
             }
             self.node.tick();
             self.drop_expired(now);
+            self.abandon_lost_proposals();
             if self.transfers.need_entries() || self.state_machine.is_out_of_memory() {
                 self.compact_log();
             }
@@ -234,13 +241,18 @@ impl<S: StateMachine, T: Transport> Driver<S, T> {
     }
 
     fn step_message(&mut self, message: Message) {
-        let is_heartbeat = message.r#type() == MessageType::MsgHeartbeat;
+        let kind = message.r#type();
         let stepped = self.node.step(message);
-        if is_heartbeat {
-            self.lost_log_heartbeats = (stepped == Err(StepError::LostLog)).then(|| {
+        let record = |series: &mut Option<(Instant, Instant)>, error| {
+            *series = (stepped == Err(error)).then(|| {
                 let now = self.clock.now();
-                (self.lost_log_heartbeats.map_or(now, |(first, _)| first), now)
+                (series.map_or(now, |(first, _)| first), now)
             });
+        };
+        match kind {
+            MessageType::MsgHeartbeat => record(&mut self.lost_log_heartbeats, StepError::LostLog),
+            MessageType::MsgApp => record(&mut self.diverged_appends, StepError::Diverged),
+            _ => {}
         }
         match stepped {
             // A dropped proposal needs no action here. It times out on the member that forwarded it.
@@ -265,10 +277,10 @@ impl<S: StateMachine, T: Transport> Driver<S, T> {
             if leader_term.is_some() && !refused {
                 self.uncommitted.record(self.node.last_index(), bytes);
             }
-            for id in self.backlog.take(len) {
-                if refused {
-                    self.state_machine.dropped(id, DropReason::Refused);
-                }
+            let ids = self.backlog.take(len);
+            match refused {
+                true => ids.for_each(|id| self.state_machine.dropped(id, DropReason::Refused)),
+                false => self.state_machine.proposed(ids, self.node.term()),
             }
         }
         self.shared.backlog_size.update(&self.backlog, &self.reads);
@@ -279,7 +291,7 @@ impl<S: StateMachine, T: Transport> Driver<S, T> {
     /// wake this thread.
     fn can_propose(&mut self) -> bool {
         match self.node.leader() {
-            0 => false,
+            _ if !self.node.takes_proposals() => false,
             leader if leader == self.node.id() => {
                 self.uncommitted.update(self.node.term(), self.node.commit()) < self.config.catchup_bytes_max
             }
@@ -292,6 +304,22 @@ impl<S: StateMachine, T: Transport> Driver<S, T> {
         self.reads.remove_cancelled();
         for id in self.backlog.take(self.backlog.overdue(now)).collect::<Vec<_>>() {
             self.state_machine.dropped(id, DropReason::TimedOut);
+        }
+    }
+
+    /// Ends the wait for proposals that were lost with a leader. Call this once per tick.
+    ///
+    /// All that the former leader has committed comes before the first entry of a later term. What it passes on to its
+    /// successor gets one more election timeout.
+    fn abandon_lost_proposals(&mut self) {
+        let (_, term) = self.node.applied_mark();
+        if std::mem::replace(&mut self.applied_term, term) != term {
+            self.abandon_in = self.config.election_ticks;
+        } else if self.abandon_in > 0 {
+            self.abandon_in -= 1;
+            if self.abandon_in == 0 {
+                self.state_machine.abandon_before(term);
+            }
         }
     }
 
@@ -310,11 +338,13 @@ impl<S: StateMachine, T: Transport> Driver<S, T> {
         if self.exit_at.is_some_and(|at| at <= self.clock.now()) {
             return Err(RaftError::Removed);
         }
+        let is_lasting = |(first, last)| last - first > 5 * self.config.tick * self.config.election_ticks as u32;
         // Some leaders send the lost entries again after a write. Others never do, and repeat one message for ever.
-        if let Some((first, last)) = self.lost_log_heartbeats
-            && last - first > 5 * self.config.tick * self.config.election_ticks as u32
-        {
+        if self.lost_log_heartbeats.is_some_and(is_lasting) {
             return Err(RaftError::LostLog);
+        }
+        if self.diverged_appends.is_some_and(is_lasting) {
+            return Err(RaftError::Diverged);
         }
         Ok(())
     }

@@ -13,6 +13,7 @@
 //! ```
 //!
 //! - [`node`] wraps the raft library in a state machine without threads, clocks or files. Its outputs are values.
+//!   [`delayed_proposals`] holds the writes of other members while leadership changes.
 //! - [`log`] keeps the latest part of the log in memory, where the library reads it.
 //! - [`translate`] converts between the library's messages and etcd's. Only this module knows both.
 //! - [`driver`] executes the outputs of the node in order, on one thread. [`backlog`] and [`reads`] hold requests that
@@ -26,6 +27,7 @@
 //! member is better than a wrong one.
 
 mod backlog;
+mod delayed_proposals;
 mod driver;
 mod group_commit;
 mod handle;
@@ -85,8 +87,8 @@ pub struct RaftConfig {
     /// does not need the whole db.
     pub snapshot_catchup_entries: u64,
     /// The memory limit for these entries. It also applies to those since the last snapshot, to those in messages that
-    /// wait for the raft thread, to those that a follower has not acknowledged, and to a leader's own proposals
-    /// that are not committed.
+    /// wait for the raft thread or for a leader, to those that a follower has not acknowledged, and to a leader's own
+    /// proposals that are not committed.
     pub catchup_bytes_max: usize,
     /// The memory limit for kept entries while a follower receives a snapshot and the entries after it.
     pub transfer_bytes_max: usize,
@@ -131,9 +133,15 @@ pub trait StateMachine: Send + 'static {
         conf_state: &ConfState,
     ) -> Result<(), BoxError>;
 
-    /// Reports that a proposal will not get into the log through this member. A proposal that was passed on to the
-    /// leader can also get lost without notice. Then only the timeout of its proposer ends the wait.
+    /// Reports that a proposal will not get into the log through this member.
     fn dropped(&mut self, proposal: u64, reason: DropReason);
+
+    /// Reports that proposals were given to the leader of `term`. They can still get lost without notice.
+    fn proposed(&mut self, _proposals: impl Iterator<Item = u64>, _term: u64) {}
+
+    /// Reports that proposals from before `term` are probably lost, unless they are applied. That is not certain: a
+    /// former leader passes on what it gets late.
+    fn abandon_before(&mut self, _term: u64) {}
 
     /// Reports a new leader or a new term, as far as this member knows.
     fn leader_changed(&mut self, leadership: Leadership);
@@ -271,6 +279,13 @@ pub enum RaftError {
     /// The leader insists on entries that this member had acknowledged and no longer has.
     #[error("the log has lost entries that this member had acknowledged; {}", RaftError::HEAL_ADVICE)]
     LostLog,
+    /// The leader insists on other entries than those that this member has committed.
+    #[error(
+        "the leader has another history than this member, so some members were wiped or restored without the others. \
+         This member may have writes that the cluster lacks, so keep a copy of its data directory; {}",
+        RaftError::HEAL_ADVICE
+    )]
+    Diverged,
     /// See [`StateMachine::needs_restart_to_restore`].
     #[error("the leader's snapshot is saved, but its keys do not fit into memory beside the old ones")]
     RestartToRestore,

@@ -20,6 +20,7 @@ use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
 
 use super::{
     Progress, RaftError,
+    delayed_proposals::DelayedProposals,
     inflight_bytes::{INFLIGHT_MESSAGES_MAX, InflightBytes},
     log::Log,
     logger::logger,
@@ -35,7 +36,7 @@ pub(super) struct NodeConfig {
     pub(super) id: u64,
     pub(super) election_ticks: usize,
     pub(super) pre_vote: bool,
-    /// See [`InflightBytes`].
+    /// See [`InflightBytes`] and [`DelayedProposals`].
     pub(super) inflight_bytes_max: usize,
     /// Determines the random election timeouts. Each member needs a different seed.
     pub(super) seed: u64,
@@ -80,6 +81,9 @@ pub(super) enum StepError {
     /// A heartbeat shows that this member has lost entries that it had acknowledged.
     #[error("the leader's commit index is beyond the end of this log, so this member has lost entries")]
     LostLog,
+    /// The leader has another entry at an index that is committed here.
+    #[error("the leader's log contradicts a committed entry")]
+    Diverged,
 }
 
 pub(super) struct Node {
@@ -94,6 +98,7 @@ pub(super) struct Node {
     forwarded_reads: u64,
     /// Those of them that came before this leader had committed an entry. The library would drop them.
     early_reads: Vec<Message>,
+    delayed: DelayedProposals,
     inflight: InflightBytes,
 }
 
@@ -128,6 +133,8 @@ impl Node {
             election_ticks: config.election_ticks,
             forwarded_reads: 0,
             early_reads: Vec::new(),
+            // One election timeout is for the transfer, and one for the election.
+            delayed: DelayedProposals::new(config.inflight_bytes_max, 2 * config.election_ticks),
             inflight: InflightBytes::new(config.inflight_bytes_max),
         };
         node.redraw_timeout();
@@ -137,6 +144,7 @@ impl Node {
     /// Advances time by one heartbeat interval.
     pub(super) fn tick(&mut self) {
         self.raw.tick();
+        self.delayed.tick();
         self.inflight.send_empty_appends(&mut self.raw.raft);
         self.redraw_timeout();
     }
@@ -219,6 +227,9 @@ impl Node {
         {
             return Err(StepError::LostLog);
         }
+        if message.msg_type == MessageType::MsgAppend && message.term >= raft.term && self.contradicts(&message) {
+            return Err(StepError::Diverged);
+        }
         if message.msg_type == MessageType::MsgReadIndex && raft.state == StateRole::Leader && message.from != raft.id {
             // Heartbeats carry a read's context, and older etcd releases repeat theirs. The late response to an earlier
             // heartbeat would then confirm the repetition and all reads before it. `outgoing` removes this suffix.
@@ -231,6 +242,9 @@ impl Node {
             }
         }
         let is_proposal = message.msg_type == MessageType::MsgPropose;
+        if is_proposal && (!self.takes_proposals() || !self.delayed.is_empty()) {
+            return self.delayed.push(message).then_some(()).ok_or(StepError::ProposalDropped);
+        }
         let result = self.raw.step(message);
         self.redraw_timeout();
         result.map_err(
@@ -238,6 +252,17 @@ impl Node {
                 if is_proposal { StepError::ProposalDropped } else { StepError::Message(error.to_string()) }
             },
         )
+    }
+
+    /// Returns true if an append names another term for an entry that is committed here. The library does not check
+    /// that, and would acknowledge the leader's entries up to its own commit index.
+    fn contradicts(&self, append: &Message) -> bool {
+        let log = &self.raw.raft.raft_log;
+        let previous = [(append.index, append.log_term)].into_iter();
+        let named = previous.chain(append.entries.iter().map(|entry| (entry.index, entry.term)));
+        // The term of an entry that was removed from the log is 0.
+        let differs = |(index, term)| log.term(index).is_ok_and(|own| own != 0 && own != term);
+        named.take_while(|(index, _)| *index <= log.committed).any(differs)
     }
 
     /// Checks that a correct member could have sent this message. Each check prevents a panic in the library or, worse,
@@ -307,6 +332,12 @@ impl Node {
         } else if !self.early_reads.is_empty() && self.is_settled_leader() {
             // A leader accepts every read.
             self.early_reads.drain(..).for_each(|read| drop(self.raw.step(read)));
+        }
+        while self.takes_proposals()
+            && let Some(proposal) = self.delayed.pop()
+        {
+            // A proposal that is dropped now times out on its member.
+            let _ = self.raw.step(proposal);
         }
         self.inflight.update(&mut self.raw.raft);
         if !self.raw.has_ready() {
@@ -436,6 +467,11 @@ impl Node {
     /// The leader's ID, or 0 if there is none.
     pub(super) fn leader(&self) -> u64 {
         self.raw.raft.leader_id
+    }
+
+    /// Returns false while no leader is known, or while this member transfers its leadership.
+    pub(super) fn takes_proposals(&self) -> bool {
+        self.leader() != 0 && self.raw.raft.lead_transferee.is_none()
     }
 
     pub(super) fn role(&self) -> StateRole {

@@ -117,7 +117,7 @@ impl InvariantChecker {
 
     /// Checks the response to a write. `floor` is the value of [`InvariantChecker::floor`] when the request was sent.
     pub(super) fn wrote(&mut self, request: u64, answer: &ApplyResult, floor: i64) {
-        if let Err(Error::LeaderChanged | Error::Timeout | Error::Stopped) = answer {
+        if let Err(Error::LeaderChanged | Error::Timeout | Error::TimeoutDueToLeaderFail | Error::Stopped) = answer {
             return;
         }
         let expected_outcome = self.model.expected_outcome(request);

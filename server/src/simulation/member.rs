@@ -368,6 +368,14 @@ impl StateMachine for RecordingReplica {
         self.replica.dropped(proposal, reason);
     }
 
+    fn proposed(&mut self, proposals: impl Iterator<Item = u64>, term: u64) {
+        self.replica.proposed(proposals, term);
+    }
+
+    fn abandon_before(&mut self, term: u64) {
+        self.replica.abandon_before(term);
+    }
+
     fn leader_changed(&mut self, leadership: Leadership) {
         self.replica.leader_changed(leadership);
     }

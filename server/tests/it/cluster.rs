@@ -1,7 +1,9 @@
 //! Several members in this process, over real connections.
 
 use std::{
+    cell::Cell,
     net::TcpListener,
+    path::Path,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -9,10 +11,10 @@ use std::{
 use bytes::Bytes;
 use forebay_edge::grpc;
 use forebay_proto::{Error, etcdserverpb::*, raftpb};
-use forebay_server::{Config, InitialState};
+use forebay_server::{Config, InitialState, Member};
 use forebay_storage::{
     data_dir::LockedDataDir,
-    disk::{Disk, OsDisk},
+    disk::{Disk, OsDisk, sim::SimDisk},
     wal::{self, Wal},
 };
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
@@ -23,6 +25,7 @@ use tonic::Code;
 use crate::{
     auth::{log_in, set_up_auth},
     peer_port::{headers, peer_request},
+    quotas::objects,
     support::{
         LIMIT, Node, StoppedNode, copy_dir, error, eventually, get, grant, leased, metadata, new_dir, put, refusal,
         watch_create, watching_all,
@@ -89,7 +92,7 @@ impl Cluster {
 
     /// Waits until all members agree on the leader. Returns its index in `nodes`.
     pub async fn leader(&self) -> usize {
-        let found = std::cell::Cell::new(None);
+        let found = Cell::new(None);
         eventually("one leader", || async {
             let mut leaders = Vec::new();
             for node in &self.nodes {
@@ -444,6 +447,49 @@ async fn leadership_is_transferred_to_the_requested_member() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn no_write_fails_or_is_repeated_while_leadership_is_transferred() {
+    let cluster = Cluster::start(3, |_| {}).await;
+    cluster.nodes[0].member.store_quotas("p", &objects(100)).await.unwrap();
+    let before = cluster.agree().await;
+    let (is_moving, written) = (Cell::new(true), Cell::new(0));
+    let write = async |node: &Node, key: &str| {
+        while is_moving.get() {
+            node.put(put(key, "v")).await.unwrap();
+            written.set(written.get() + 1);
+        }
+    };
+    // Writes under a quota take another way to the leader.
+    let writers = cluster.nodes.iter().flat_map(|node| ["a", "b", "c", "/q/a", "/q/b"].map(|key| write(node, key)));
+    let moves = async {
+        for _ in 0..6 {
+            let leader = cluster.leader().await;
+            let to = MoveLeaderRequest { target_id: cluster.nodes[(leader + 1) % 3].member.id() };
+            let moved = cluster.nodes[leader].call("/etcdserverpb.Maintenance/MoveLeader", &to).await;
+            let _: MoveLeaderResponse = moved.unwrap();
+        }
+        is_moving.set(false);
+    };
+    tokio::join!(futures::future::join_all(writers), moves);
+    assert_eq!(cluster.agree().await, before + written.get());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_write_that_is_lost_with_the_leader_fails_before_its_timeout() {
+    let disks = [(); 3].map(|()| SimDisk::new());
+    let cluster = Cluster::start_on(disks.iter().map(|disk| Arc::new(disk.clone()) as _).collect(), |_| {}).await;
+    let leader = cluster.leader().await;
+    cluster.agree().await;
+    disks[leader].fail_after(0, std::io::ErrorKind::Other);
+    cluster.nodes[leader].put(put("fatal", "v")).await.unwrap_err();
+    let follower = &cluster.nodes[(leader + 1) % 3];
+    // The write succeeds only if this test was paused until the election.
+    if let lost @ Err(_) = follower.put(put("lost", "v")).await {
+        assert_eq!(refusal(lost), error(Error::TimeoutDueToLeaderFail));
+        assert_eq!(follower.range(get("lost")).await.unwrap().count, 0);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_learner_joins_serves_limited_requests_and_is_promoted_through_a_follower() {
     let mut cluster = Cluster::start(2, |_| {}).await;
     for n in 0..20 {
@@ -585,16 +631,48 @@ async fn a_wiped_member_that_the_leader_does_not_refill_stops_with_advice() {
     cluster.agree().await;
     let wiped = cluster.nodes.remove((leader + 1) % 3);
     wiped.member.stop().await;
-    let (dir, config) = (new_dir(), wiped.member.config().clone());
+    let dir = new_dir();
+    let end = end_of(start_again(&wiped, dir.path()).await).await;
+    assert!(end.contains("has lost entries") && end.contains("utl heal --force"), "{end}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_with_writes_that_a_wiped_majority_has_lost_stops_with_advice() {
+    let cluster = Cluster::start(3, |_| {}).await;
+    let leader = cluster.leader().await;
+    let [intact, wiped, outdated] = [0, 1, 2].map(|n| &cluster.nodes[(leader + n) % 3]);
+    outdated.member.stop().await;
+    intact.put(put("lost", "v")).await.unwrap();
+    wiped.member.stop().await;
+    intact.member.stop().await;
+    let dir = new_dir();
+    let majority = [start_again(outdated, outdated.path()).await, start_again(wiped, dir.path()).await];
+    for member in &majority {
+        member.join().await.unwrap();
+    }
+    let end = end_of(start_again(intact, intact.path()).await).await;
+    assert!(end.contains("another history") && end.contains("keep a copy"), "{end}");
+    for member in majority {
+        member.stop().await;
+    }
+}
+
+/// Starts a member with the configuration of a stopped one in `dir`, and does not wait until it serves.
+async fn start_again(stopped: &Node, dir: &Path) -> Member {
+    let config = stopped.member.config().clone();
     let address = config.advertise_peer_urls[0].trim_start_matches("http://").to_owned();
     eventually("the peer port to close", || async { TcpListener::bind(&address).is_ok() }).await;
     let port = tokio::net::TcpListener::bind(&address).await.unwrap();
-    let config = Config { data_dir: dir.path().to_owned(), initial_state: InitialState::Existing, ..config };
+    let config = Config { data_dir: dir.to_owned(), initial_state: InitialState::Existing, ..config };
     let ports = forebay_server::PeerPorts { ports: vec![port.into()], ..Default::default() };
-    let member = forebay_server::start(config, ports, &prometheus::Registry::new()).await.unwrap();
-    let end = format!("{:?}", tokio::time::timeout(LIMIT, member.ended()).await.expect("it stops"));
-    assert!(end.contains("has lost entries") && end.contains("utl heal --force"), "{end}");
+    forebay_server::start(config, ports, &prometheus::Registry::new()).await.unwrap()
+}
+
+/// Waits until a member ends by itself. Returns the reason.
+async fn end_of(member: Member) -> String {
+    let end = tokio::time::timeout(LIMIT, member.ended()).await.expect("it stops");
     member.stop().await;
+    end.to_string()
 }
 
 /// Starts a member without a peer port, which must be refused. Returns the error.

@@ -26,7 +26,7 @@ fn quotas(lines: &str) -> Vec<Quota> {
     file::load(&text).unwrap_or_else(|problems| panic!("{problems:?}")).policy.quotas
 }
 
-fn objects(most: usize) -> Vec<Quota> {
+pub fn objects(most: usize) -> Vec<Quota> {
     quotas(&format!("  - {{name: few, prefix: /q/, hard: {{objects: {most}}}}}\n"))
 }
 

@@ -253,6 +253,24 @@ fn leadership_is_handed_over_on_request() {
 }
 
 #[test]
+fn a_forwarded_proposal_waits_for_the_end_of_a_transfer() {
+    for succeeds in [true, false] {
+        let mut cluster = Cluster::new(&[1, 2, 3], 8);
+        let leader = cluster.elect();
+        let next = leader % 3 + 1;
+        let writer = next % 3 + 1;
+        cluster.member(leader).node.transfer_leader(next);
+        let timeout_now = cluster.member(leader).work();
+        cluster.propose(writer, "during").unwrap();
+        assert!(values(&cluster, writer).is_empty());
+        cluster.network.extend(timeout_now.into_iter().filter(|_| succeeds));
+        (0..=ELECTION_TICKS).for_each(|_| cluster.tick_all());
+        assert!(cluster.members[if succeeds { &next } else { &leader }].leads());
+        assert_eq!(values(&cluster, writer), ["during"]);
+    }
+}
+
+#[test]
 fn a_learner_catches_up_by_a_snapshot_is_promoted_and_removed() {
     let mut cluster = Cluster::new(&[1], 9);
     cluster.member(1).node.campaign();

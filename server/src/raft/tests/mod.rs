@@ -191,6 +191,7 @@ impl Cluster {
         match member.node.step(message) {
             Ok(()) | Err(StepError::ProposalDropped) => {}
             Err(StepError::LostLog) => panic!("member {to} has lost entries"),
+            Err(StepError::Diverged) => panic!("member {to} has other committed entries than its leader"),
             Err(StepError::Message(reason)) => {
                 // The library itself refuses responses from members that are no longer in the cluster.
                 assert!(reason.contains("peer not found") || reason.contains("is not the leader"), "{reason}");
