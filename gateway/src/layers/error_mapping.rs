@@ -14,7 +14,8 @@
 //!   error table has that code for this text, but etcd loses the code on the way. clientv3 looks at the text, while
 //!   other clients and HTTP look at the code.
 //! - UNAVAILABLE on a keep-alive stream stays the same but comes after a longer pause, because KeepAliveOnce reopens
-//!   the stream at once and without back-off.
+//!   the stream at once and without back-off. It gives up after a text that it knows, so the texts for a lost
+//!   connection and for a stop get a prefix.
 //!
 //! Only writes that were never handed to an endpoint get [`NEVER_SENT`], because clientv3 then sends them again.
 
@@ -65,8 +66,14 @@ impl SafeStatus {
     }
 
     fn later(method: &Method, status: impl Into<Status>, reason: &'static str) -> SafeStatus {
-        let pause = if method.is_keep_alive() { PAUSE_KEEP_ALIVE } else { PAUSE };
-        SafeStatus { status: status.into(), pause, reason }
+        let mut status = status.into();
+        if !method.is_keep_alive() {
+            return SafeStatus { status, pause: PAUSE, reason };
+        }
+        if [Error::TimeoutDueToConnectionLost, Error::Stopped].iter().any(|error| error.matches(&status)) {
+            status = Status::unavailable(format!("forebay: {}", status.message()));
+        }
+        SafeStatus { status, pause: PAUSE_KEEP_ALIVE, reason }
     }
 
     /// Returns the pause with jitter, so that clients that broke together do not reconnect together.
@@ -343,6 +350,20 @@ mod tests {
         }
         let leaderless = headers(Code::Unavailable, Error::NoLeader.message());
         assert!(of_status(method(WATCH), &leaderless).is_none(), "the client asked to hear of a lost leader");
+    }
+
+    #[test]
+    fn an_outage_ends_a_keep_alive_stream_with_a_text_after_which_keep_alive_once_tries_again() {
+        let is_final = |mapped: SafeStatus| Error::ALL.iter().any(|error| error.matches(&mapped.status));
+        let keep_alive = method(LEASE_KEEP_ALIVE);
+        for failure in [CallFailure::Unreachable, CallFailure::Broken("reset".into()), CallFailure::Draining] {
+            assert!(!is_final(of_failure(keep_alive, &failure)), "{failure}");
+        }
+        let ends = |error: Error| is_final(of_status(keep_alive, &headers(error.code(), error.message())).unwrap());
+        assert_eq!(
+            [Error::TimeoutDueToConnectionLost, Error::Stopped, Error::NoLeader].map(ends),
+            [false, false, true]
+        );
     }
 
     #[test]

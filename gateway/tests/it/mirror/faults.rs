@@ -268,7 +268,7 @@ async fn b38_streams_that_require_a_leader_can_be_resumed_after_the_upstream_was
     let lost = (14, "etcdserver: request timed out, possibly due to connection lost".to_owned());
     assert_eq!(watch.try_next().await.unwrap_err(), lost);
     assert_eq!(keep_alive.next().await, None);
-    assert_eq!(keep_alive.status(), lost);
+    assert_eq!(keep_alive.status(), (lost.0, format!("forebay: {}", lost.1)));
 
     // gRPC retries a new stream only if its error is in the head.
     sleep(Duration::from_secs(10)).await;
