@@ -11,7 +11,7 @@ use crate::flags::{
 pub const OLDER: &str = "Flags of etcd 3.4 to 3.6, accepted with a warning";
 
 /// Flags that were renamed only by dropping `experimental-`.
-const EXPERIMENTAL: [&str; 17] = [
+const EXPERIMENTAL: [&str; 18] = [
     "experimental-bootstrap-defrag-threshold-megabytes",
     "experimental-compact-hash-check-time",
     "experimental-compaction-batch-limit",
@@ -23,6 +23,8 @@ const EXPERIMENTAL: [&str; 17] = [
     "experimental-distributed-tracing-service-name",
     "experimental-downgrade-check-time",
     "experimental-enable-distributed-tracing",
+    // Only OpenShift's etcd has this one. Members with different limits would disagree about the membership.
+    "experimental-max-learners",
     "experimental-memory-mlock",
     "experimental-peer-skip-client-san-verification",
     "experimental-snapshot-catchup-entries",

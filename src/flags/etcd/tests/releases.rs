@@ -102,8 +102,9 @@ fn an_older_flag_keeps_its_effect() {
             "--experimental-txn-mode-write-with-shared-buffer=false",
             "--debug",
         ],
-        &[("ETCD_EXPERIMENTAL_WATCH_PROGRESS_NOTIFY_INTERVAL", "5s")],
+        &[("ETCD_EXPERIMENTAL_WATCH_PROGRESS_NOTIFY_INTERVAL", "5s"), ("ETCD_EXPERIMENTAL_MAX_LEARNERS", "3")],
     );
+    assert_eq!(config.member.max_learners, 3);
     assert_eq!(config.member.corrupt_check_time.as_secs(), 4 * 3600);
     assert_eq!(config.member.watch_progress_notify_interval.as_secs(), 5);
     assert!(config.member.initial_corrupt_check);
