@@ -4,6 +4,7 @@
 //! are written with [`Logger::write`]. Control characters in texts are escaped, so that a client's text can neither
 //! begin a new line nor move the cursor of a terminal.
 
+mod journal;
 mod line;
 mod output;
 mod repeats;
@@ -12,8 +13,8 @@ mod rotation;
 use std::{
     fmt,
     fs::File,
-    io::{self, IsTerminal as _},
-    os::fd::AsFd as _,
+    io::{self, IsTerminal},
+    os::fd::AsFd,
     panic::Location,
     path::{Path, PathBuf},
     sync::Arc,
@@ -142,19 +143,26 @@ impl Default for LogConfig {
 #[derive(Clone)]
 pub struct Logger {
     level: Level,
-    format: LogFormat,
     sinks: Arc<[Sink]>,
     repeats: Arc<RepeatLimits>,
 }
 
 struct Sink {
     output: QueuedOutput,
+    style: LineStyle,
+}
+
+/// The form of the lines of one output.
+#[derive(Clone, Copy)]
+struct LineStyle {
+    format: LogFormat,
     colour: bool,
+    is_journal: bool,
 }
 
 impl fmt::Debug for Logger {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Logger").field("level", &self.level).field("format", &self.format).finish_non_exhaustive()
+        f.debug_struct("Logger").field("level", &self.level).finish_non_exhaustive()
     }
 }
 
@@ -162,31 +170,27 @@ impl Logger {
     /// Opens the outputs.
     pub fn open(config: &LogConfig) -> Result<Logger, String> {
         let discard = config.outputs.iter().any(|output| *output == LogOutput::File("/dev/null".into()));
+        let plain = LineStyle { format: config.format, colour: false, is_journal: false };
         let mut sinks = Vec::new();
         for output in config.outputs.iter().filter(|_| !discard) {
             let sink = match output {
-                LogOutput::Stderr => Sink::new(io::stderr(), config.format, io::stderr().is_terminal()),
+                LogOutput::Stderr => Sink::new(io::stderr(), plain.for_stream(io::stderr())),
                 // Without its buffer, because a sink must know how much of a line is written.
-                LogOutput::Stdout => io::stdout().as_fd().try_clone_to_owned().and_then(|stdout| {
-                    Sink::new(std::fs::File::from(stdout), config.format, io::stdout().is_terminal())
-                }),
+                LogOutput::Stdout => io::stdout()
+                    .as_fd()
+                    .try_clone_to_owned()
+                    .and_then(|stdout| Sink::new(std::fs::File::from(stdout), plain.for_stream(io::stdout()))),
                 LogOutput::File(path) => {
                     let opened = match config.rotation {
-                        Some(rotation) => {
-                            RotatingFile::open(path, rotation).map(|file| Sink::new(file, config.format, false))
-                        }
-                        None => File::options()
-                            .create(true)
-                            .append(true)
-                            .open(path)
-                            .map(|file| Sink::new(file, config.format, false)),
+                        Some(rotation) => RotatingFile::open(path, rotation).map(|file| Sink::new(file, plain)),
+                        None => File::options().create(true).append(true).open(path).map(|file| Sink::new(file, plain)),
                     };
                     opened.map_err(|error| cannot_open(path, &error))?
                 }
             };
             sinks.push(sink.map_err(|error| format!("cannot start a thread for the log: {error}"))?);
         }
-        Ok(Logger { level: config.level, format: config.format, sinks: sinks.into(), repeats: Arc::default() })
+        Ok(Logger { level: config.level, sinks: sinks.into(), repeats: Arc::default() })
     }
 
     /// Logs every `tracing` event of the process.
@@ -233,24 +237,39 @@ impl Logger {
             return;
         }
         for sink in self.sinks.iter() {
-            let mut line = Line::new(self.format, level, location, sink.colour);
-            fill(&mut line);
-            sink.output.write(line.finish());
+            sink.output.write(sink.style.line(level, location, &fill));
         }
     }
 }
 
 impl Sink {
-    fn new(writer: impl io::Write + Send + 'static, format: LogFormat, terminal: bool) -> io::Result<Sink> {
-        let colour =
-            terminal && format == LogFormat::Console && std::env::var_os("NO_COLOR").is_none_or(|v| v.is_empty());
+    fn new(writer: impl io::Write + Send + 'static, style: LineStyle) -> io::Result<Sink> {
         let gap_line = move |dropped: u64| {
-            let mut line = Line::new(format, Level::Warn, Some((file!(), line!())), colour);
-            line.message("log lines were dropped, because the output was too slow or failed");
-            line.field("lines", Value::Int(dropped.into()));
-            line.finish()
+            style.line(Level::Warn, Some((file!(), line!())), |line| {
+                line.message("log lines were dropped, because the output was too slow or failed");
+                line.field("lines", Value::Int(dropped.into()));
+            })
         };
-        Ok(Sink { output: QueuedOutput::start(writer, gap_line)?, colour })
+        Ok(Sink { output: QueuedOutput::start(writer, gap_line)?, style })
+    }
+}
+
+impl LineStyle {
+    /// Adapts the style to a terminal or to the journal.
+    fn for_stream(self, stream: impl AsFd + IsTerminal) -> LineStyle {
+        let wants_colour =
+            self.format == LogFormat::Console && std::env::var_os("NO_COLOR").is_none_or(|v| v.is_empty());
+        LineStyle { colour: wants_colour && stream.is_terminal(), is_journal: journal::is_journal(stream), ..self }
+    }
+
+    fn line(self, level: Level, location: Option<(&str, u32)>, fill: impl FnOnce(&mut Line)) -> String {
+        let mut line = Line::new(self.format, level, location, self.colour);
+        fill(&mut line);
+        let mut text = line.finish();
+        if self.is_journal {
+            text.insert_str(0, journal::prefix(level));
+        }
+        text
     }
 }
 

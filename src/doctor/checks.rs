@@ -89,7 +89,11 @@ pub(super) fn examine(facts: &Facts) -> Vec<Finding> {
     }
     findings.push(match &facts.log {
         Some(found) => log(found),
-        None => skip("log", "no --log file was given", "journalctl -u etcd -p err -n 50"),
+        None => skip(
+            "log",
+            "no --log file was given",
+            r#"journalctl -b -u etcd -u 'forebay-*' | grep -E '"level":"(error|panic|fatal)"' | tail -n 50"#,
+        ),
     });
     let has_status = facts.endpoints.iter().any(|endpoint| endpoint.status.is_some());
     if has_status {

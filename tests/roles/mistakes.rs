@@ -3,7 +3,7 @@
 use std::{
     fs,
     io::{BufRead as _, BufReader},
-    os::unix::process::ExitStatusExt as _,
+    os::unix::{fs::MetadataExt as _, process::ExitStatusExt as _},
     path::Path,
     process::{Command, Stdio},
 };
@@ -29,6 +29,22 @@ fn cluster(dir: &Path, flags: &[String]) -> (Vec<Role>, [u16; 3]) {
     let mut members: Vec<Role> = (0..3).map(spawn).collect();
     members.iter_mut().for_each(Role::ready);
     (members, ports)
+}
+
+#[test]
+fn a_mistake_has_its_priority_in_the_journal_but_not_in_a_redirected_log() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("stderr");
+    for (other_inode, expected) in [(0, r#"<4>{"level":"warn""#), (1, r#"{"level":"warn""#)] {
+        let stderr = fs::File::create(&path).unwrap();
+        let file = stderr.metadata().unwrap();
+        let mut server = Command::new(program());
+        server.arg("server").current_dir(&dir).env("ETCD_HEARTBEAT_INTERVAL", "often").stderr(stderr);
+        server.env("JOURNAL_STREAM", format!("{}:{}", file.dev(), file.ino() + other_inode));
+        assert!(!server.status().unwrap().success());
+        let log = fs::read_to_string(&path).unwrap();
+        assert!(log.starts_with(expected), "{log}");
+    }
 }
 
 #[test]
