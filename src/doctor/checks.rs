@@ -92,7 +92,7 @@ pub(super) fn examine(facts: &Facts) -> Vec<Finding> {
         None => skip(
             "log",
             "no --log file was given",
-            r#"journalctl -b -u etcd -u 'forebay-*' | grep -E '"level":"(error|panic|fatal)"' | tail -n 50"#,
+            r#"journalctl -b -u etcd -u 'forebay-*' | grep -E '"level":"(warn|error|panic|fatal)"' | tail -n 50"#,
         ),
     });
     let has_status = facts.endpoints.iter().any(|endpoint| endpoint.status.is_some());
