@@ -260,8 +260,8 @@ impl Node {
         let log = &self.raw.raft.raft_log;
         let previous = [(append.index, append.log_term)].into_iter();
         let named = previous.chain(append.entries.iter().map(|entry| (entry.index, entry.term)));
-        // The term of an entry that was removed from the log is 0.
-        let differs = |(index, term)| log.term(index).is_ok_and(|own| own != 0 && own != term);
+        // The term before the first entry may be a guess, because the db files of etcd 3.4 do not have it.
+        let differs = |(index, term)| index >= log.first_index() && log.term(index).is_ok_and(|own| own != term);
         named.take_while(|(index, _)| *index <= log.committed).any(differs)
     }
 
