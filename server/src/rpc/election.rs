@@ -18,14 +18,15 @@ pub(super) async fn campaign(member: &Member, request: Request) -> Result<Respon
 
 async fn win(caller: &LocalClient, request: CampaignRequest) -> Result<CampaignResponse, Status> {
     let lease = concurrency::session(caller, request.lease).await?;
-    let waiting_key = WaitingKey::put(caller, concurrency::prefix(&request.name), lease, Some(request.value)).await?;
+    let (waiting_key, header) =
+        WaitingKey::put(caller, concurrency::prefix(&request.name), lease, Some(request.value)).await?;
     let leader = LeaderKey { name: request.name, key: waiting_key.key(), rev: waiting_key.created, lease };
-    let (header, waited) = (Some(waiting_key.header), waiting_key.wait_until_first().await);
+    let waited = waiting_key.wait_until_first().await;
     // Delete the key only if the client stops waiting. After an error the key stays until its lease expires, as in
     // etcd.
     waiting_key.keep();
     waited?.ok_or_else(not_leader)?;
-    Ok(CampaignResponse { header, leader: Some(leader) })
+    Ok(CampaignResponse { header: Some(header), leader: Some(leader) })
 }
 
 pub(super) async fn proclaim(member: &Member, request: Request) -> Result<Response, Status> {

@@ -16,7 +16,7 @@ pub(super) async fn lock(member: &Member, request: Request) -> Result<Response, 
 
 async fn acquire(caller: &LocalClient, request: &LockRequest) -> Result<LockResponse, Status> {
     let lease = concurrency::session(caller, request.lease).await?;
-    let waiting_key = WaitingKey::put(caller, concurrency::prefix(&request.name), lease, None).await?;
+    let (waiting_key, _) = WaitingKey::put(caller, concurrency::prefix(&request.name), lease, None).await?;
     let (key, waited) = (waiting_key.key(), waiting_key.wait_until_first().await);
     match waited {
         Ok(_) => waiting_key.keep(),

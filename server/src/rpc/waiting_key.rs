@@ -40,11 +40,9 @@ pub(super) struct WaitingKey {
     key: Bytes,
     /// The key's create revision.
     pub(super) created: i64,
-    /// The key's mod revision after this call has put it.
-    modified: i64,
-    /// The header of this call's first transaction.
-    pub(super) header: ResponseHeader,
-    /// True if the key was the oldest one from the start of this call.
+    /// The header of this call's last transaction. If the key is to be deleted, that is the one that has put it.
+    header: ResponseHeader,
+    /// True if the key was the oldest one in that transaction.
     was_first: bool,
     is_kept: bool,
     /// The runtime for deleting the key, because a call may be dropped on any thread.
@@ -52,69 +50,60 @@ pub(super) struct WaitingKey {
 }
 
 impl WaitingKey {
-    /// Puts the key of `lease` under `prefix`. Without a `value`, a key that exists keeps its own.
+    /// Puts the key of `lease` under `prefix`. Without a `value`, a key that exists keeps its own. Also returns the
+    /// header of the transaction that has created or found the key.
     pub(super) async fn put(
         caller: &LocalClient,
         prefix: Bytes,
         lease: i64,
         value: Option<Bytes>,
-    ) -> Result<WaitingKey, Status> {
-        let caller = caller.clone();
-        let task = async move {
-            loop {
-                if let Some(key) = WaitingKey::try_put(&caller, &prefix, lease, value.as_ref()).await? {
-                    return Ok(key);
-                }
+    ) -> Result<(WaitingKey, ResponseHeader), Status> {
+        let key = concurrency::key(&prefix, lease);
+        let create =
+            PutRequest { key: key.clone(), value: value.clone().unwrap_or_default(), lease, ..Default::default() };
+        loop {
+            let (own, answer) = WaitingKey::put_if(caller, &prefix, 0, create.clone()).await?;
+            let header = own.header;
+            let Some(before) = found(&answer, 0) else { return Ok((own, header)) };
+            let again = match &value {
+                Some(value) if *value != before.value => create.clone(),
+                _ if has_waited(caller, &prefix, own.created).await => touch(&key),
+                _ => return Ok((own, header)),
+            };
+            // This fails if an earlier call has deleted the key meanwhile.
+            let (own, answer) = WaitingKey::put_if(caller, &prefix, own.created, again).await?;
+            if answer.succeeded {
+                return Ok((own, header));
             }
+        }
+    }
+
+    /// Puts a key if it has this create revision, and otherwise reads it.
+    async fn put_if(
+        caller: &LocalClient,
+        prefix: &Bytes,
+        created: i64,
+        request: PutRequest,
+    ) -> Result<(WaitingKey, TxnResponse), Status> {
+        let (caller, prefix, key) = (caller.clone(), prefix.clone(), request.key.clone());
+        let txn = TxnRequest {
+            compare: vec![created_at(&key, created)],
+            success: vec![put(request), get(oldest(&prefix))],
+            failure: vec![get(RangeRequest { key: key.clone(), ..Default::default() }), get(oldest(&prefix))],
+        };
+        let task = async move {
+            let answer = caller.txn(&txn).await?;
+            let header = answer.header.unwrap_or_default();
+            let put_created = if created == 0 { header.revision } else { created };
+            let created = found(&answer, 0).map_or(put_created, |before| before.create_revision);
+            let was_first = found(&answer, 1).is_none_or(|oldest| oldest.create_revision == created);
+            // If the key is the oldest, another call may tell the client that it holds the lock.
+            let is_kept = was_first || !answer.succeeded;
+            let runtime = Handle::current();
+            Ok((WaitingKey { caller, prefix, key, created, header, was_first, is_kept, runtime }, answer))
         };
         // A proposal cannot be cancelled. If the call is, the task drops its result, which deletes the key.
         tokio::spawn(task).await.map_err(task_failed)?
-    }
-
-    /// Returns `None` if the key of an earlier call is deleted meanwhile.
-    async fn try_put(
-        caller: &LocalClient,
-        prefix: &Bytes,
-        lease: i64,
-        value: Option<&Bytes>,
-    ) -> Result<Option<WaitingKey>, Status> {
-        let key = concurrency::key(prefix, lease);
-        let create =
-            PutRequest { key: key.clone(), value: value.cloned().unwrap_or_default(), lease, ..Default::default() };
-        let own = RangeRequest { key: key.clone(), keys_only: value.is_none(), ..Default::default() };
-        let mut answer = caller
-            .txn(&TxnRequest {
-                compare: vec![created_at(&key, 0)],
-                success: vec![put(create.clone()), get(oldest(prefix))],
-                failure: vec![get(own), get(oldest(prefix))],
-            })
-            .await?;
-        let header = answer.header.unwrap_or_default();
-        let created = found(&answer, 0).map_or(header.revision, |before| before.create_revision);
-        if let Some(before) = found(&answer, 0) {
-            let is_changed = value.is_some_and(|value| *value != before.value);
-            if is_changed || has_waited(caller, prefix, created).await {
-                let again = if is_changed { create } else { touch(&key) };
-                let (compare, success) = (vec![created_at(&key, created)], vec![put(again), get(oldest(prefix))]);
-                answer = caller.txn(&TxnRequest { compare, success, failure: Vec::new() }).await?;
-                if !answer.succeeded {
-                    return Ok(None);
-                }
-            }
-        }
-        let was_first = found(&answer, 1).is_none_or(|oldest| oldest.create_revision == created);
-        Ok(Some(WaitingKey {
-            caller: caller.clone(),
-            prefix: prefix.clone(),
-            key,
-            created,
-            modified: answer.header.map_or(0, |header| header.revision),
-            header,
-            was_first,
-            // Another call may tell the client that it holds the lock, without a put.
-            is_kept: was_first,
-            runtime: Handle::current(),
-        }))
     }
 
     pub(super) fn key(&self) -> Bytes {
@@ -133,11 +122,11 @@ impl WaitingKey {
         let own = self.caller.range(&RangeRequest { key: self.key(), ..Default::default() }).await?;
         match own.kvs.iter().find(|kv| kv.create_revision == self.created) {
             None => Ok(None),
-            Some(kv) if kv.mod_revision == self.modified => Ok(own.header),
+            Some(kv) if kv.mod_revision == self.header.revision => Ok(own.header),
             // Another call has put the key, and could still delete it.
             Some(_) => {
-                let (compare, success) = (vec![created_at(&self.key, self.created)], vec![put(touch(&self.key))]);
-                let answer = self.caller.txn(&TxnRequest { compare, success, failure: Vec::new() }).await?;
+                let (_, answer) =
+                    WaitingKey::put_if(&self.caller, &self.prefix, self.created, touch(&self.key)).await?;
                 Ok(answer.header.filter(|_| answer.succeeded))
             }
         }
@@ -166,7 +155,7 @@ impl WaitingKey {
     fn delete(&self) -> TxnRequest {
         let unchanged = Compare {
             target: CompareTarget::Mod as i32,
-            target_union: Some(TargetUnion::ModRevision(self.modified)),
+            target_union: Some(TargetUnion::ModRevision(self.header.revision)),
             ..created_at(&self.key, self.created)
         };
         concurrency::delete_if(unchanged)

@@ -1,7 +1,7 @@
 //! The Lock and Election services: order of waiters, notifications and clean-up. `conformance` compares the responses
 //! with etcd's.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use forebay_proto::{
@@ -12,6 +12,7 @@ use forebay_proto::{
     v3electionpb::*,
     v3lockpb::*,
 };
+use forebay_storage::disk::sim::SimDisk;
 use prost::Message;
 use tonic::{Code, Status};
 
@@ -131,6 +132,27 @@ async fn one_of_two_calls_ends<R: Message>(path: &str, name: &str, request: impl
 async fn the_end_of_an_earlier_call_does_not_delete_the_key_of_its_retry() {
     one_of_two_calls_ends(LOCK, "l", lock).await;
     one_of_two_calls_ends(CAMPAIGN, "e", |lease| campaign(lease, "v")).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn calls_that_end_before_their_first_commit_leave_only_the_key_of_a_retry() {
+    let disk = SimDisk::new();
+    let node = Node::on_disk(Arc::new(disk.clone())).await;
+    for id in 1..=3 {
+        node.grant(grant(id, 1000)).await.unwrap();
+    }
+    node.call::<LockResponse>(LOCK, &lock(1)).await.unwrap();
+    disk.slow_down(Duration::from_millis(200));
+    for lease in [3, 2, 2, 2] {
+        node.call_with::<LockResponse>(LOCK, metadata("grpc-timeout", b"20m"), &lock(lease)).await.unwrap_err();
+    }
+    let mut retry = begin(&node, LOCK, &lock(2)).await;
+    disk.slow_down(Duration::ZERO);
+    eventually("only the retry waits", async || keys(&node).await == ["l/1", "l/2"]).await;
+    node.delete(delete("l/1")).await.unwrap();
+    retry.next::<LockResponse>().await.unwrap();
+    node.put(put("later", "")).await.unwrap();
+    assert_eq!(keys(&node).await, ["l/2", "later"]);
 }
 
 #[tokio::test]

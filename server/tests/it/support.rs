@@ -77,7 +77,7 @@ impl Node {
 
     /// Starts a new member with its files on this disk.
     pub async fn on_disk(disk: Arc<dyn Disk>) -> Node {
-        let node = Node::try_on_disk(Arc::new(new_dir()), disk, |_| {}).await;
+        let node = Node::try_on_disk(new_dir_on(&*disk), disk, |_| {}).await;
         node.unwrap_or_else(|error| panic!("the member does not start: {error}"))
     }
 
@@ -104,11 +104,7 @@ impl Node {
 
     /// Like [`Node::in_cluster`], with the files on this disk.
     pub async fn in_cluster_on(disk: Arc<dyn Disk>, listener: TcpListener, change: impl FnOnce(&mut Config)) -> Node {
-        let dir = Arc::new(new_dir());
-        if disk.is_simulated() {
-            // A member creates its directories on the real disk only.
-            disk.create_dir_all(&dir.path().join("member/snap")).expect("the disk is empty");
-        }
+        let dir = new_dir_on(&*disk);
         let config = configuration(&dir, change);
         Node::launch(disk, dir, config, Some(listener)).await
     }
@@ -569,6 +565,15 @@ pub fn new_dir() -> TempDir {
     use std::os::unix::fs::PermissionsExt as _;
     let private = std::fs::Permissions::from_mode(0o700);
     tempfile::Builder::new().permissions(private).tempdir().expect("a temporary directory")
+}
+
+fn new_dir_on(disk: &dyn Disk) -> Arc<TempDir> {
+    let dir = new_dir();
+    if disk.is_simulated() {
+        // A member creates its directories on the real disk only.
+        disk.create_dir_all(&dir.path().join("member/snap")).expect("the disk is empty");
+    }
+    Arc::new(dir)
 }
 
 /// Lists the files, to detect changes: the path, size and modification time of each. Append-only files have only a
