@@ -1,6 +1,6 @@
 //! Stops a member, and reports when it has ended by itself.
 
-use std::{sync::Arc, time::Instant};
+use std::sync::Arc;
 
 use tokio::sync::watch;
 
@@ -41,7 +41,9 @@ impl Member {
     pub async fn stop(&self) {
         self.drain();
         self.0.backend.begin_stop();
-        self.transfer_leadership().await;
+        if self.raft_status().role == Role::Leader {
+            self.replace_leader().await;
+        }
         self.0.raft.stop();
         let mut ended = self.0.raft_ended.subscribe();
         let _ = ended.wait_for(|ended| *ended).await;
@@ -57,19 +59,6 @@ impl Member {
         });
         if let Err(panic) = stopped.await {
             std::panic::resume_unwind(panic.into_panic());
-        }
-    }
-
-    /// If this member leads, transfers leadership to another voter, so that clients need not wait for an election.
-    async fn transfer_leadership(&self) {
-        let cluster_state = self.0.cluster.current();
-        let voters = cluster_state.members.iter().filter(|member| member.id != self.id() && !member.is_learner);
-        let longest = voters.filter_map(|voter| Some((self.0.peers.active_since(voter.id)?, voter.id))).min();
-        if let (Role::Leader, Some((_, to))) = (self.raft_status().role, longest)
-            // Raft gives up after one election timeout.
-            && self.move_leader(to, Some(Instant::now() + 2 * self.config().election_timeout)).await.is_err()
-        {
-            tracing::warn!("leadership transfer failed");
         }
     }
 }

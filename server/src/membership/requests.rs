@@ -15,7 +15,7 @@ use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use tonic::Status;
 
 use crate::{
-    member::{Deadline, Member},
+    member::{Deadline, Member, MemberEnd},
     peer::{PeerResponse, PeerUrl},
 };
 
@@ -53,7 +53,15 @@ impl Member {
     /// Removes a member permanently.
     pub(crate) async fn remove_member(&self, id: u64, deadline: Deadline) -> Result<(), Status> {
         self.wait_for_quorum(|| self.may_remove(id), deadline).await?;
-        self.configure(ConfChangeType::ConfChangeRemoveNode, id, None, deadline).await
+        if id == self.raft_status().leader {
+            // A leader that is removed drops all writes until the others have held an election.
+            self.replace_leader().await;
+            self.wait_for_quorum(|| self.may_remove(id), deadline).await?;
+        }
+        let applied = self.configure(ConfChangeType::ConfChangeRemoveNode, id, None, deadline).await;
+        // The others may refuse this member as removed before it has learnt of the commit.
+        let was_told = id == self.id() && *self.0.failed.borrow() == Some(MemberEnd::Removed);
+        if was_told { Ok(()) } else { applied }
     }
 
     /// Changes the peer URLs of a member.

@@ -30,7 +30,10 @@ pub(super) async fn add(member: &Member, request: Request) -> Result<Response, S
 pub(super) async fn remove(member: &Member, request: Request) -> Result<Response, Status> {
     let (parts, remove) = rights::unary::<MemberRemoveRequest>(member, request).await?;
     member.remove_member(remove.id, member.deadline(&parts.headers)?).await?;
-    Ok(grpc::reply_message(&MemberRemoveResponse { header: header(member), members: member.members() }))
+    let mut members = member.members();
+    // A member that has removed itself may not have applied that.
+    members.retain(|listed| listed.id != remove.id);
+    Ok(grpc::reply_message(&MemberRemoveResponse { header: header(member), members }))
 }
 
 pub(super) async fn update(member: &Member, request: Request) -> Result<Response, Status> {

@@ -446,20 +446,30 @@ async fn leadership_is_transferred_to_the_requested_member() {
     assert_eq!(cluster.leader().await, follower);
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn no_write_fails_or_is_repeated_while_leadership_is_transferred() {
-    let cluster = Cluster::start(3, |_| {}).await;
-    cluster.nodes[0].member.store_quotas("p", &objects(100)).await.unwrap();
-    let before = cluster.agree().await;
-    let (is_moving, written) = (Cell::new(true), Cell::new(0));
+/// Writes at these members until `change` ends, and returns the number of writes. All must succeed.
+async fn write_during(nodes: impl Iterator<Item = &Node>, change: impl Future<Output = ()>) -> i64 {
+    let (is_changing, written) = (Cell::new(true), Cell::new(0));
     let write = async |node: &Node, key: &str| {
-        while is_moving.get() {
+        while is_changing.get() {
             node.put(put(key, "v")).await.unwrap();
             written.set(written.get() + 1);
         }
     };
     // Writes under a quota take another way to the leader.
-    let writers = cluster.nodes.iter().flat_map(|node| ["a", "b", "c", "/q/a", "/q/b"].map(|key| write(node, key)));
+    let writers = nodes.flat_map(|node| ["a", "b", "c", "/q/a", "/q/b"].map(|key| write(node, key)));
+    let changing = async {
+        change.await;
+        is_changing.set(false);
+    };
+    tokio::join!(futures::future::join_all(writers), changing);
+    written.get()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_write_fails_or_is_repeated_while_leadership_is_transferred() {
+    let cluster = Cluster::start(3, |_| {}).await;
+    cluster.nodes[0].member.store_quotas("p", &objects(100)).await.unwrap();
+    let before = cluster.agree().await;
     let moves = async {
         for _ in 0..6 {
             let leader = cluster.leader().await;
@@ -467,10 +477,28 @@ async fn no_write_fails_or_is_repeated_while_leadership_is_transferred() {
             let moved = cluster.nodes[leader].call("/etcdserverpb.Maintenance/MoveLeader", &to).await;
             let _: MoveLeaderResponse = moved.unwrap();
         }
-        is_moving.set(false);
     };
-    tokio::join!(futures::future::join_all(writers), moves);
-    assert_eq!(cluster.agree().await, before + written.get());
+    let written = write_during(cluster.nodes.iter(), moves).await;
+    assert_eq!(cluster.agree().await, before + written);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_write_fails_or_is_repeated_while_the_leader_is_removed() {
+    for removes_itself in [true, false] {
+        let mut cluster = Cluster::start(3, |_| {}).await;
+        cluster.nodes[0].member.store_quotas("p", &objects(100)).await.unwrap();
+        let before = cluster.agree().await;
+        let leader = cluster.nodes.remove(cluster.leader().await);
+        let removal = async {
+            let (by, id) = (if removes_itself { &leader } else { &cluster.nodes[0] }, leader.member.id());
+            let removed: MemberRemoveResponse =
+                by.call("/etcdserverpb.Cluster/MemberRemove", &MemberRemoveRequest { id }).await.unwrap();
+            assert_eq!(removed.members.iter().map(|member| member.id == id).collect::<Vec<_>>(), [false; 2]);
+            assert_eq!(leader.member.ended().await, forebay_server::MemberEnd::Removed);
+        };
+        let written = write_during(cluster.nodes.iter(), removal).await;
+        assert_eq!(cluster.agree().await, before + written);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
