@@ -9,6 +9,7 @@ mod auth;
 mod backend;
 mod clock;
 mod config;
+mod leadership;
 mod lease;
 mod maintenance;
 mod member;

@@ -144,7 +144,7 @@ impl Member {
     pub(crate) fn outcome(&self, applied: Option<ApplyResult>, deadline: Deadline) -> Result<Outcome, Status> {
         match applied {
             Some(outcome) => Ok(outcome?),
-            None if self.0.stopping.has_started() => Err(Error::Stopped.into()),
+            None if self.0.stopping.has_started() || self.0.failed.borrow().is_some() => Err(Error::Stopped.into()),
             None => Err(deadline.passed()),
         }
     }

@@ -8,7 +8,7 @@ use crate::{
     apply::ApplyResult,
     member::{Member, MemberEnd},
     propose::waiters::Waiters,
-    raft::{RaftError, RaftThread, Role},
+    raft::{RaftError, RaftThread},
 };
 
 impl Member {
@@ -41,9 +41,7 @@ impl Member {
     pub async fn stop(&self) {
         self.drain();
         self.0.backend.begin_stop();
-        if self.raft_status().role == Role::Leader {
-            self.replace_leader().await;
-        }
+        self.replace_leader(self.id()).await;
         self.0.raft.stop();
         let mut ended = self.0.raft_ended.subscribe();
         let _ = ended.wait_for(|ended| *ended).await;

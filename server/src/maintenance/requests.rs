@@ -1,9 +1,7 @@
 //! Maintenance that an operator or another member requests, and the limits on how much of it runs at a time.
 
-use std::time::Instant;
-
 use forebay_keyspace::RevisionHash;
-use forebay_proto::{Error, etcdserverpb::AlarmType};
+use forebay_proto::etcdserverpb::AlarmType;
 use tokio::sync::OwnedSemaphorePermit;
 use tonic::Status;
 
@@ -65,43 +63,5 @@ impl Member {
     /// Returns a permit to read a snapshot. Hold it until the snapshot is read.
     pub(crate) fn snapshot_permit(&self) -> Result<OwnedSemaphorePermit, Status> {
         self.0.snapshots.clone().try_acquire_owned().map_err(|_| queue_error_status(QueueError::TooManyRequests))
-    }
-
-    /// Transfers leadership away from a leader that is about to go, so that clients need not wait for an election. A
-    /// follower asks for it itself, and a leader chooses the voter that has been connected for the longest time.
-    pub(crate) async fn replace_leader(&self) {
-        let cluster_state = self.0.cluster.current();
-        let voters = cluster_state.members.iter().filter(|member| member.id != self.id() && !member.is_learner);
-        let longest = voters.filter_map(|voter| Some((self.0.peers.active_since(voter.id)?, voter.id))).min();
-        let next = if self.raft_status().leader == self.id() { longest.map(|(_, id)| id) } else { Some(self.id()) };
-        if let Some(to) = next
-            // Raft gives up after one election timeout.
-            && self.move_leader(to, Some(Instant::now() + 2 * self.config().election_timeout)).await.is_err()
-        {
-            tracing::warn!("leadership transfer failed");
-        }
-    }
-
-    /// Transfers leadership to another member. Resolves when that member leads, or at `until`.
-    pub(crate) async fn move_leader(&self, to: u64, until: Option<Instant>) -> Result<(), Status> {
-        self.0.raft.transfer_leader(to).map_err(queue_error_status)?;
-        let moved = async {
-            while self.raft_status().leader != to {
-                tokio::time::sleep(self.config().heartbeat_interval).await;
-            }
-        };
-        let passed = async {
-            match until {
-                Some(until) => tokio::time::sleep_until(until.into()).await,
-                None => std::future::pending().await,
-            }
-        };
-        tokio::select! {
-            () = moved => Ok(()),
-            () = passed => {
-                Err(Status::unknown("etcdserver: request timed out, leader transfer took too long"))
-            }
-            () = self.0.raft.stopped() => Err(Error::Stopped.into()),
-        }
     }
 }

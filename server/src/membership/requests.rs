@@ -55,7 +55,7 @@ impl Member {
         self.wait_for_quorum(|| self.may_remove(id), deadline).await?;
         if id == self.raft_status().leader {
             // A leader that is removed drops all writes until the others have held an election.
-            self.replace_leader().await;
+            self.replace_leader(id).await;
             self.wait_for_quorum(|| self.may_remove(id), deadline).await?;
         }
         let applied = self.configure(ConfChangeType::ConfChangeRemoveNode, id, None, deadline).await;
@@ -78,8 +78,15 @@ impl Member {
             return Err(Error::MemberNotFound.into());
         }
         self.wait_for_quorum(|| Ok(()), deadline).await?;
+        let before = self.0.cluster.current().members.iter().find(|member| member.id == id).cloned();
+        let is_moving = before.as_ref().is_some_and(|old| old.peer_urls.iter().all(|url| !peer_urls.contains(url)));
+        if is_moving && id == self.raft_status().leader {
+            // Leases would end, because renewals cannot reach the leader until it is restarted at its new URLs.
+            self.replace_leader(id).await;
+            self.wait_for_quorum(|| Ok(()), deadline).await?;
+        }
         // etcd before 3.5.31 replaces the member's whole record, so a learner must stay marked as one.
-        let is_learner = self.0.cluster.current().members.iter().any(|member| member.id == id && member.is_learner);
+        let is_learner = before.is_some_and(|member| member.is_learner);
         let member = MemberRecord { id, peer_urls, is_learner, ..MemberRecord::default() };
         self.configure(ConfChangeType::ConfChangeUpdateNode, id, Some(member_json(&member)), deadline).await
     }

@@ -502,6 +502,58 @@ async fn no_write_fails_or_is_repeated_while_the_leader_is_removed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn leases_are_served_between_the_update_of_a_leaders_url_and_its_restart() {
+    let cluster = Cluster::start(3, |_| {}).await;
+    let (leader, unserved) = (cluster.leader().await, port());
+    let lease = cluster.nodes[leader].grant(grant(0, 100)).await.unwrap().id;
+    let update = MemberUpdateRequest { id: cluster.nodes[leader].member.id(), peer_ur_ls: vec![unserved.url.clone()] };
+    let _: MemberUpdateResponse =
+        cluster.nodes[leader].call("/etcdserverpb.Cluster/MemberUpdate", &update).await.unwrap();
+    cluster.agree().await;
+    for node in &cluster.nodes {
+        let ask = LeaseTimeToLiveRequest { id: lease, keys: false };
+        let found: LeaseTimeToLiveResponse = node.call("/etcdserverpb.Lease/LeaseTimeToLive", &ask).await.unwrap();
+        assert_eq!(found.granted_ttl, 100);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_leader_that_stops_hands_over_to_a_follower_that_can_take_over() {
+    let disks = [(); 5].map(|()| SimDisk::new());
+    let mut cluster = Cluster::start_on(disks.iter().map(|disk| Arc::new(disk.clone()) as _).collect(), |_| {}).await;
+    let leader = cluster.leader().await;
+    cluster.agree().await;
+    // These two have the whole log, but fail when they stand for election.
+    for broken in [1, 2] {
+        disks[(leader + broken) % 5].fail_after(0, std::io::ErrorKind::Other);
+    }
+    cluster.nodes.rotate_left(leader);
+    cluster.nodes[0].member.stop().await;
+    let next = cluster.nodes[3].status(StatusRequest {}).await.unwrap().leader;
+    assert!(cluster.nodes[3..].iter().any(|node| node.member.id() == next), "the leader is {next:x}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_transfer_begins_only_when_its_target_has_caught_up() {
+    let disks = [(); 3].map(|()| SimDisk::new());
+    let cluster = Cluster::start_on(disks.iter().map(|disk| Arc::new(disk.clone()) as _).collect(), |_| {}).await;
+    let leader = cluster.leader().await;
+    let target = (leader + 1) % 3;
+    cluster.agree().await;
+    // The target is behind for longer than raft waits for a transfer.
+    disks[target].slow_down(Duration::from_secs(2));
+    cluster.nodes[leader].put(put("a", "v")).await.unwrap();
+    let to = MoveLeaderRequest { target_id: cluster.nodes[target].member.id() };
+    let moved = cluster.nodes[leader].call::<MoveLeaderResponse>("/etcdserverpb.Maintenance/MoveLeader", &to);
+    let recovery = async {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        disks[target].slow_down(Duration::ZERO);
+    };
+    tokio::join!(tokio::time::timeout(Duration::from_secs(20), moved), recovery).0.unwrap().unwrap();
+    assert_eq!(cluster.leader().await, target);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_write_that_is_lost_with_the_leader_fails_before_its_timeout() {
     let disks = [(); 3].map(|()| SimDisk::new());
     let cluster = Cluster::start_on(disks.iter().map(|disk| Arc::new(disk.clone()) as _).collect(), |_| {}).await;
