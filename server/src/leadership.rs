@@ -1,7 +1,7 @@
 //! Transfers leadership to another member, so that clients need not wait for an election.
 //!
-//! Writes wait during a transfer, and raft gives one up only after an election timeout. So these functions avoid a
-//! successor that does not keep up.
+//! Writes wait during a transfer, and raft gives one up only after an election timeout. So a leader avoids a successor
+//! that does not keep up.
 
 use std::{
     cmp::Reverse,
@@ -42,6 +42,8 @@ impl Member {
     }
 
     /// Transfers leadership away from a member that is about to go, if it leads. Gives up after two election timeouts.
+    ///
+    /// Only a leader knows the progress of the others, so a follower names itself as the successor.
     pub(crate) async fn replace_leader(&self, leader: u64) {
         let leads = || self.raft_status().leader == leader;
         if !leads() {

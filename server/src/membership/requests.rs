@@ -55,7 +55,7 @@ impl Member {
         self.wait_for_quorum(|| self.may_remove(id), deadline).await?;
         if id == self.raft_status().leader {
             // A leader that is removed drops all writes until the others have held an election.
-            self.replace_leader(id).await;
+            self.try_to_replace_leader(id, deadline).await;
             self.wait_for_quorum(|| self.may_remove(id), deadline).await?;
         }
         let applied = self.configure(ConfChangeType::ConfChangeRemoveNode, id, None, deadline).await;
@@ -82,7 +82,7 @@ impl Member {
         let is_moving = before.as_ref().is_some_and(|old| old.peer_urls.iter().all(|url| !peer_urls.contains(url)));
         if is_moving && id == self.raft_status().leader {
             // Leases would end, because renewals cannot reach the leader until it is restarted at its new URLs.
-            self.replace_leader(id).await;
+            self.try_to_replace_leader(id, deadline).await;
             self.wait_for_quorum(|| Ok(()), deadline).await?;
         }
         // etcd before 3.5.31 replaces the member's whole record, so a learner must stay marked as one.
@@ -174,6 +174,11 @@ impl Member {
         }
         tokio::time::sleep(FORWARD_PAUSE).await;
         Ok(None)
+    }
+
+    /// Spends at most half of the remaining time on a transfer, so that the change also succeeds without one.
+    async fn try_to_replace_leader(&self, leader: u64, deadline: Deadline) {
+        let _ = tokio::time::timeout(deadline.left(Instant::now()) / 2, self.replace_leader(leader)).await;
     }
 
     /// Waits until this member knows another leader.

@@ -529,14 +529,16 @@ async fn a_leader_that_stops_hands_over_to_a_follower_that_can_take_over() {
     }
     cluster.nodes.rotate_left(leader);
     cluster.nodes[0].member.stop().await;
-    let next = cluster.nodes[3].status(StatusRequest {}).await.unwrap().leader;
-    assert!(cluster.nodes[3..].iter().any(|node| node.member.id() == next), "the leader is {next:x}");
+    // The successor may know that it leads before the other follower does.
+    let leads = async |node: &Node| node.status(StatusRequest {}).await.unwrap().leader == node.member.id();
+    assert!(leads(&cluster.nodes[3]).await || leads(&cluster.nodes[4]).await);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_transfer_begins_only_when_its_target_has_caught_up() {
     let disks = [(); 3].map(|()| SimDisk::new());
-    let cluster = Cluster::start_on(disks.iter().map(|disk| Arc::new(disk.clone()) as _).collect(), |_| {}).await;
+    let shared = disks.iter().map(|disk| Arc::new(disk.clone()) as _).collect();
+    let cluster = Cluster::start_on(shared, |config| config.unsafe_no_fsync = false).await;
     let leader = cluster.leader().await;
     let target = (leader + 1) % 3;
     cluster.agree().await;

@@ -17,7 +17,9 @@ use prost::Message;
 use tonic::{Code, Status};
 
 use crate::auth::{log_in, set_up_auth};
-use crate::support::{Call, Node, bytes, compaction, delete, eventually, get, grant, metadata, put, refusal};
+use crate::support::{
+    Call, Node, bytes, compaction, delete, eventually, get, grant, metadata, new_dir_on, put, refusal,
+};
 
 const LOCK: &str = "/v3lockpb.Lock/Lock";
 const CAMPAIGN: &str = "/v3electionpb.Election/Campaign";
@@ -137,7 +139,8 @@ async fn the_end_of_an_earlier_call_does_not_delete_the_key_of_its_retry() {
 #[tokio::test(flavor = "multi_thread")]
 async fn calls_that_end_before_their_first_commit_leave_only_the_key_of_a_retry() {
     let disk = SimDisk::new();
-    let node = Node::on_disk(Arc::new(disk.clone())).await;
+    let syncs = |config: &mut forebay_server::Config| config.unsafe_no_fsync = false;
+    let node = Node::try_on_disk(new_dir_on(&disk), Arc::new(disk.clone()), syncs).await.unwrap();
     for id in 1..=3 {
         node.grant(grant(id, 1000)).await.unwrap();
     }

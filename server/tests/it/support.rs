@@ -567,7 +567,7 @@ pub fn new_dir() -> TempDir {
     tempfile::Builder::new().permissions(private).tempdir().expect("a temporary directory")
 }
 
-fn new_dir_on(disk: &dyn Disk) -> Arc<TempDir> {
+pub fn new_dir_on(disk: &dyn Disk) -> Arc<TempDir> {
     let dir = new_dir();
     if disk.is_simulated() {
         // A member creates its directories on the real disk only.
