@@ -525,7 +525,7 @@ async fn a_leader_that_stops_hands_over_to_a_follower_that_can_take_over() {
     cluster.agree().await;
     // These two have the whole log, but fail when they stand for election.
     for broken in [1, 2] {
-        disks[(leader + broken) % 5].fail_after(0, std::io::ErrorKind::Other);
+        disks[(leader + broken) % 5].fail_at("/member/wal", 0, std::io::ErrorKind::Other);
     }
     cluster.nodes.rotate_left(leader);
     cluster.nodes[0].member.stop().await;
