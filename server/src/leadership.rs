@@ -62,13 +62,18 @@ impl Member {
                     let _ = timeout(election_timeout / 2, poll_until(|| !leads() || is_gone())).await;
                 }
             }
-            poll_until(|| ![0, leader].contains(&self.raft_status().leader)).await;
+            poll_until(|| self.knows_successor_of(leader)).await;
         };
         tokio::select! {
             () = replaced => {}
             () = sleep(2 * election_timeout) => tracing::warn!("leadership transfer failed"),
             () = self.0.raft.stopped() => {}
         }
+    }
+
+    /// Returns true if this member knows a leader other than `leader`.
+    pub(crate) fn knows_successor_of(&self, leader: u64) -> bool {
+        ![0, leader].contains(&self.raft_status().leader)
     }
 
     /// The other voters that are connected, ordered by the length of their log and then by the age of the connection.

@@ -185,7 +185,7 @@ impl Member {
     async fn leader_replaced(&self, leader: u64) {
         loop {
             tokio::time::sleep(FORWARD_PAUSE).await;
-            if ![0, leader].contains(&self.raft_status().leader) {
+            if self.knows_successor_of(leader) {
                 return;
             }
         }
