@@ -3,49 +3,35 @@
 use std::{
     cell::Cell,
     net::TcpListener,
-    path::Path,
     sync::Arc,
     time::{Duration, Instant},
 };
 
-use bytes::Bytes;
 use forebay_edge::grpc;
-use forebay_proto::{Error, etcdserverpb::*, raftpb};
-use forebay_server::{Config, InitialState, Member};
-use forebay_storage::{
-    data_dir::LockedDataDir,
-    disk::{Disk, OsDisk, sim::SimDisk},
-    wal::{self, Wal},
-};
-use http::{HeaderMap, HeaderValue, Method, StatusCode};
-use prost::Message as _;
+use forebay_proto::{Error, etcdserverpb::*};
+use forebay_server::{Config, InitialState};
+use forebay_storage::disk::{Disk, OsDisk, sim::SimDisk};
+use http::{HeaderMap, HeaderValue};
 use tokio::{io::AsyncReadExt as _, net::TcpStream};
-use tonic::Code;
 
-use crate::{
-    auth::{log_in, set_up_auth},
-    peer_port::{headers, peer_request},
-    quotas::objects,
-    support::{
-        LIMIT, Node, StoppedNode, copy_dir, error, eventually, get, grant, leased, metadata, new_dir, put, refusal,
-        watch_create, watching_all,
-    },
+use crate::support::{
+    LIMIT, Node, StoppedNode, error, eventually, get, grant, leased, new_dir, put, refusal, watch_create, watching_all,
 };
 
 /// A bound peer port.
-struct Port {
-    listener: TcpListener,
-    url: String,
+pub struct Port {
+    pub listener: TcpListener,
+    pub url: String,
 }
 
-fn port() -> Port {
+pub fn port() -> Port {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
     Port { listener, url }
 }
 
 /// Sets the configuration that all members in these tests use.
-fn configure(config: &mut Config, name: &str, url: &str, list: &[(String, Vec<String>)]) {
+pub fn configure(config: &mut Config, name: &str, url: &str, list: &[(String, Vec<String>)]) {
     config.name = name.into();
     config.advertise_peer_urls = vec![url.into()];
     config.advertise_client_urls = vec![format!("http://{name}:2379")];
@@ -61,7 +47,7 @@ fn configure(config: &mut Config, name: &str, url: &str, list: &[(String, Vec<St
 pub struct Cluster {
     pub nodes: Vec<Node>,
     pub urls: Vec<String>,
-    list: Vec<(String, Vec<String>)>,
+    pub list: Vec<(String, Vec<String>)>,
 }
 
 impl Cluster {
@@ -70,8 +56,15 @@ impl Cluster {
         Cluster::start_on(vec![disk; members], change).await
     }
 
+    /// Starts a cluster on simulated disks, and also returns these.
+    pub async fn simulated(members: usize, change: impl Fn(&mut Config)) -> (Cluster, Vec<SimDisk>) {
+        let disks: Vec<_> = (0..members).map(|_| SimDisk::new()).collect();
+        let shared = disks.iter().map(|disk| Arc::new(disk.clone()) as Arc<dyn Disk>);
+        (Cluster::start_on(shared.collect(), change).await, disks)
+    }
+
     /// Starts a cluster with one member on each disk.
-    pub async fn start_on(disks: Vec<Arc<dyn Disk>>, change: impl Fn(&mut Config)) -> Cluster {
+    async fn start_on(disks: Vec<Arc<dyn Disk>>, change: impl Fn(&mut Config)) -> Cluster {
         let mut bound = Vec::new();
         for _ in &disks {
             bound.push(port());
@@ -426,434 +419,4 @@ async fn a_lease_that_nobody_renews_ends_after_its_leader_is_gone() {
         read.kvs.is_empty()
     })
     .await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn leadership_is_transferred_to_the_requested_member() {
-    let cluster = Cluster::start(3, |_| {}).await;
-    let leader = cluster.leader().await;
-    let follower = (leader + 1) % 3;
-    let to = |target_id| MoveLeaderRequest { target_id };
-    let moved: Result<MoveLeaderResponse, _> =
-        cluster.nodes[follower].call("/etcdserverpb.Maintenance/MoveLeader", &to(1)).await;
-    assert_eq!(refusal(moved), error(Error::NotLeader));
-    let moved: Result<MoveLeaderResponse, _> =
-        cluster.nodes[leader].call("/etcdserverpb.Maintenance/MoveLeader", &to(1)).await;
-    assert_eq!(refusal(moved), error(Error::BadLeaderTransferee));
-    let wish = to(cluster.nodes[follower].member.id());
-    let _: MoveLeaderResponse =
-        cluster.nodes[leader].call("/etcdserverpb.Maintenance/MoveLeader", &wish).await.unwrap();
-    assert_eq!(cluster.leader().await, follower);
-}
-
-/// Writes at these members until `change` ends, and returns the number of writes. All must succeed.
-async fn write_during(nodes: impl Iterator<Item = &Node>, change: impl Future<Output = ()>) -> i64 {
-    let (is_changing, written) = (Cell::new(true), Cell::new(0));
-    let write = async |node: &Node, key: &str| {
-        while is_changing.get() {
-            node.put(put(key, "v")).await.unwrap();
-            written.set(written.get() + 1);
-        }
-    };
-    // Writes under a quota take another way to the leader.
-    let writers = nodes.flat_map(|node| ["a", "b", "c", "/q/a", "/q/b"].map(|key| write(node, key)));
-    let changing = async {
-        change.await;
-        is_changing.set(false);
-    };
-    tokio::join!(futures::future::join_all(writers), changing);
-    written.get()
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn no_write_fails_or_is_repeated_while_leadership_is_transferred() {
-    let cluster = Cluster::start(3, |_| {}).await;
-    cluster.nodes[0].member.store_quotas("p", &objects(100)).await.unwrap();
-    let before = cluster.agree().await;
-    let moves = async {
-        for _ in 0..6 {
-            let leader = cluster.leader().await;
-            let to = MoveLeaderRequest { target_id: cluster.nodes[(leader + 1) % 3].member.id() };
-            let moved = cluster.nodes[leader].call("/etcdserverpb.Maintenance/MoveLeader", &to).await;
-            let _: MoveLeaderResponse = moved.unwrap();
-        }
-    };
-    let written = write_during(cluster.nodes.iter(), moves).await;
-    assert_eq!(cluster.agree().await, before + written);
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn no_write_fails_or_is_repeated_while_the_leader_is_removed() {
-    for removes_itself in [true, false] {
-        let mut cluster = Cluster::start(3, |_| {}).await;
-        cluster.nodes[0].member.store_quotas("p", &objects(100)).await.unwrap();
-        let before = cluster.agree().await;
-        let leader = cluster.nodes.remove(cluster.leader().await);
-        let removal = async {
-            let (by, id) = (if removes_itself { &leader } else { &cluster.nodes[0] }, leader.member.id());
-            let removed: MemberRemoveResponse =
-                by.call("/etcdserverpb.Cluster/MemberRemove", &MemberRemoveRequest { id }).await.unwrap();
-            assert_eq!(removed.members.iter().map(|member| member.id == id).collect::<Vec<_>>(), [false; 2]);
-            assert_eq!(leader.member.ended().await, forebay_server::MemberEnd::Removed);
-        };
-        let written = write_during(cluster.nodes.iter(), removal).await;
-        assert_eq!(cluster.agree().await, before + written);
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn leases_are_served_between_the_update_of_a_leaders_url_and_its_restart() {
-    let cluster = Cluster::start(3, |_| {}).await;
-    let (leader, unserved) = (cluster.leader().await, port());
-    let lease = cluster.nodes[leader].grant(grant(0, 100)).await.unwrap().id;
-    let update = MemberUpdateRequest { id: cluster.nodes[leader].member.id(), peer_ur_ls: vec![unserved.url.clone()] };
-    let _: MemberUpdateResponse =
-        cluster.nodes[leader].call("/etcdserverpb.Cluster/MemberUpdate", &update).await.unwrap();
-    cluster.agree().await;
-    for node in &cluster.nodes {
-        let ask = LeaseTimeToLiveRequest { id: lease, keys: false };
-        let found: LeaseTimeToLiveResponse = node.call("/etcdserverpb.Lease/LeaseTimeToLive", &ask).await.unwrap();
-        assert_eq!(found.granted_ttl, 100);
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_leader_that_stops_hands_over_to_a_follower_that_can_take_over() {
-    let disks = [(); 5].map(|()| SimDisk::new());
-    let mut cluster = Cluster::start_on(disks.iter().map(|disk| Arc::new(disk.clone()) as _).collect(), |_| {}).await;
-    let leader = cluster.leader().await;
-    cluster.agree().await;
-    // These two have the whole log, but fail when they stand for election.
-    for broken in [1, 2] {
-        disks[(leader + broken) % 5].fail_at("/member/wal", 0, std::io::ErrorKind::Other);
-    }
-    cluster.nodes.rotate_left(leader);
-    cluster.nodes[0].member.stop().await;
-    // The successor may know that it leads before the other follower does.
-    let leads = async |node: &Node| node.status(StatusRequest {}).await.unwrap().leader == node.member.id();
-    assert!(leads(&cluster.nodes[3]).await || leads(&cluster.nodes[4]).await);
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_transfer_begins_only_when_its_target_has_caught_up() {
-    let disks = [(); 3].map(|()| SimDisk::new());
-    let shared = disks.iter().map(|disk| Arc::new(disk.clone()) as _).collect();
-    let cluster = Cluster::start_on(shared, |config| config.unsafe_no_fsync = false).await;
-    let leader = cluster.leader().await;
-    let target = (leader + 1) % 3;
-    cluster.agree().await;
-    // The target is behind for longer than raft waits for a transfer.
-    disks[target].slow_down(Duration::from_secs(2));
-    cluster.nodes[leader].put(put("a", "v")).await.unwrap();
-    let to = MoveLeaderRequest { target_id: cluster.nodes[target].member.id() };
-    let moved = cluster.nodes[leader].call::<MoveLeaderResponse>("/etcdserverpb.Maintenance/MoveLeader", &to);
-    let recovery = async {
-        tokio::time::sleep(Duration::from_secs(1)).await;
-        disks[target].slow_down(Duration::ZERO);
-    };
-    tokio::join!(tokio::time::timeout(Duration::from_secs(20), moved), recovery).0.unwrap().unwrap();
-    assert_eq!(cluster.leader().await, target);
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_write_that_is_lost_with_the_leader_fails_before_its_timeout() {
-    let disks = [(); 3].map(|()| SimDisk::new());
-    let cluster = Cluster::start_on(disks.iter().map(|disk| Arc::new(disk.clone()) as _).collect(), |_| {}).await;
-    let leader = cluster.leader().await;
-    cluster.agree().await;
-    disks[leader].fail_after(0, std::io::ErrorKind::Other);
-    cluster.nodes[leader].put(put("fatal", "v")).await.unwrap_err();
-    let follower = &cluster.nodes[(leader + 1) % 3];
-    // The write succeeds only if this test was paused until the election.
-    if let lost @ Err(_) = follower.put(put("lost", "v")).await {
-        assert_eq!(refusal(lost), error(Error::TimeoutDueToLeaderFail));
-        assert_eq!(follower.range(get("lost")).await.unwrap().count, 0);
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_learner_joins_serves_limited_requests_and_is_promoted_through_a_follower() {
-    let mut cluster = Cluster::start(2, |_| {}).await;
-    for n in 0..20 {
-        cluster.nodes[0].put(put(&format!("k{n}"), "1")).await.unwrap();
-    }
-    let port = port();
-    let add = MemberAddRequest { peer_ur_ls: vec![port.url.clone()], is_learner: true };
-    let added: MemberAddResponse = cluster.nodes[0].call("/etcdserverpb.Cluster/MemberAdd", &add).await.unwrap();
-    let id = added.member.unwrap().id;
-    // Add a second URL. A member ID is computed from the URLs and the time in seconds, so it might otherwise be the
-    // same.
-    let again = MemberAddRequest { peer_ur_ls: vec![port.url.clone(), "http://127.0.0.1:2".into()], is_learner: false };
-    let again: Result<MemberAddResponse, _> = cluster.nodes[1].call("/etcdserverpb.Cluster/MemberAdd", &again).await;
-    assert_eq!(refusal(again), error(Error::PeerUrlExist));
-    let second = MemberAddRequest { peer_ur_ls: vec!["http://127.0.0.1:1".into()], is_learner: true };
-    let second: Result<MemberAddResponse, _> = cluster.nodes[1].call("/etcdserverpb.Cluster/MemberAdd", &second).await;
-    assert_eq!(refusal(second), error(Error::TooManyLearners));
-    let promote = MemberPromoteRequest { id };
-    let early: Result<MemberPromoteResponse, _> =
-        cluster.nodes[1].call("/etcdserverpb.Cluster/MemberPromote", &promote).await;
-    assert_eq!(refusal(early), error(Error::LearnerNotReady));
-
-    let mut list = cluster.list.clone();
-    list.push(("m2".into(), vec![port.url.clone()]));
-    let learner = Node::in_cluster(port.listener, |config| {
-        configure(config, "m2", &port.url, &list);
-        config.initial_state = InitialState::Existing;
-    })
-    .await;
-    assert_eq!(learner.member.id(), id);
-    let (code, text) = error(Error::NotSupportedForLearner);
-    for (version, code) in [(None, Code::Unavailable), (Some("3.5"), Code::Unavailable), (Some("3.6"), code)] {
-        let headers = || version.map(|version| metadata("client-api-version", version.as_bytes())).unwrap_or_default();
-        let written = learner.call_with::<PutResponse>("/etcdserverpb.KV/Put", headers(), &put("a", "1")).await;
-        let read = learner.call_with::<RangeResponse>("/etcdserverpb.KV/Range", headers(), &get("k1")).await;
-        assert_eq!([refusal(written), refusal(read)], [(code, text.clone()), (code, text.clone())], "{version:?}");
-    }
-    let read = learner.range(RangeRequest { serializable: true, ..get("k1") }).await.unwrap();
-    assert_eq!(read.kvs.len(), 1);
-    assert!(learner.status(StatusRequest {}).await.unwrap().is_learner);
-
-    for node in &cluster.nodes {
-        // One member is the leader, and the other forwards the request to it.
-        let again: Result<MemberPromoteResponse, _> = node.call("/etcdserverpb.Cluster/MemberPromote", &promote).await;
-        assert!(again.is_ok() || refusal(again) == error(Error::MemberNotLearner));
-    }
-    eventually("the promotion to be applied", || async { learner.put(put("a", "1")).await.is_ok() }).await;
-    assert_eq!(cluster.nodes.iter().map(|node| node.metric("etcd_server_learner_promote_successes")).sum::<f64>(), 1.0);
-    cluster.nodes.push(learner);
-    cluster.agree().await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn only_an_admin_can_promote_a_learner_through_a_follower() {
-    let cluster = Cluster::start(2, |_| {}).await;
-    let leader = cluster.leader().await;
-    set_up_auth(&cluster.nodes[0]).await;
-    let (root, alice) = (log_in(&cluster.nodes[0], "root").await, log_in(&cluster.nodes[0], "alice").await);
-    let add = MemberAddRequest { peer_ur_ls: vec!["http://127.0.0.1:1".into()], is_learner: true };
-    let added: Result<MemberAddResponse, _> =
-        cluster.nodes[0].call_with("/etcdserverpb.Cluster/MemberAdd", root.clone(), &add).await;
-    let id = added.unwrap().member.unwrap().id;
-
-    // The learner never started, so an authorized caller gets the error that it is not in sync.
-    let promote = MemberPromoteRequest { id };
-    let promoted: Result<MemberPromoteResponse, _> =
-        cluster.nodes[1 - leader].call_with("/etcdserverpb.Cluster/MemberPromote", root.clone(), &promote).await;
-    assert_eq!(refusal(promoted), error(Error::LearnerNotReady));
-
-    let path = format!("/members/promote/{id}");
-    let peer_request = async |token: Option<&HeaderValue>| {
-        let headers = token.map(|token| (http::header::AUTHORIZATION, token.clone())).into_iter().collect();
-        peer_request(&cluster.urls[leader], Method::POST, &path, &headers, Bytes::new()).await.0
-    };
-    assert_eq!(peer_request(root.get("token")).await, StatusCode::PRECONDITION_FAILED);
-    assert_eq!(peer_request(alice.get("token")).await, StatusCode::INTERNAL_SERVER_ERROR);
-    assert_eq!(peer_request(None).await, StatusCode::INTERNAL_SERVER_ERROR);
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_removed_member_ends_and_does_not_come_back() {
-    let mut cluster = Cluster::start(3, |_| {}).await;
-    let removed = cluster.nodes.remove(2);
-    let id = removed.member.id();
-    let _: MemberRemoveResponse =
-        cluster.nodes[0].call("/etcdserverpb.Cluster/MemberRemove", &MemberRemoveRequest { id }).await.unwrap();
-    let ended = tokio::time::timeout(Duration::from_secs(10), removed.member.ended()).await.unwrap();
-    assert_eq!(ended, forebay_server::MemberEnd::Removed);
-    // If the removed member was the leader, an election comes first.
-    eventually("a second removal to be refused", || async {
-        let again: Result<MemberRemoveResponse, _> =
-            cluster.nodes[1].call("/etcdserverpb.Cluster/MemberRemove", &MemberRemoveRequest { id }).await;
-        refusal(again) == error(Error::MemberNotFound)
-    })
-    .await;
-    let message = raftpb::Message { to: Some(cluster.nodes[0].member.id()), from: Some(id), ..Default::default() }
-        .encode_to_vec();
-    let fine = headers(removed.member.cluster_id(), &[]);
-    let (status, text) = peer_request(&cluster.urls[0], Method::POST, "/raft", &fine, message.into()).await;
-    assert_eq!(
-        (status, &text[..]),
-        (StatusCode::FORBIDDEN, "{\"message\":\"cannot process message from removed member\"}")
-    );
-    let (status, text) =
-        peer_request(&cluster.urls[0], Method::GET, &format!("/raft/stream/message/{id:x}"), &fine, Bytes::new()).await;
-    assert_eq!((status, &text[..]), (StatusCode::GONE, "removed member\n"));
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_member_that_has_lost_its_log_starts_only_as_a_new_cluster() {
-    let mut cluster = Cluster::start(3, |_| {}).await;
-    cluster.nodes[0].put(put("a", "1")).await.unwrap();
-    cluster.agree().await;
-    let lost = cluster.nodes.remove(1);
-    drop(cluster);
-    lost.member.stop().await;
-    let dir = Arc::new(new_dir());
-    copy_dir(lost.path(), dir.path());
-    std::fs::remove_dir_all(dir.path().join("member/wal")).unwrap();
-    let start = async |force_new_cluster, token: &str| {
-        let (data_dir, initial_cluster_token) = (dir.path().to_owned(), token.to_owned());
-        let config = Config { data_dir, force_new_cluster, initial_cluster_token, ..lost.member.config().clone() };
-        let started = Node::try_on_disk(dir.clone(), Arc::new(OsDisk), |default| *default = config);
-        tokio::time::timeout(LIMIT, started).await.expect("it does not wait for the others")
-    };
-    let token = &lost.member.config().initial_cluster_token;
-    for token in [token, "another cluster"] {
-        let error = start(false, token).await.err().expect("the log is missing").to_string();
-        assert!(error.contains("has no log") && error.contains("forebay utl heal"), "{error}");
-    }
-    assert_eq!(start(true, token).await.unwrap().range(get("a")).await.unwrap().kvs.len(), 1);
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_wiped_member_that_the_leader_does_not_refill_stops_with_advice() {
-    let mut cluster = Cluster::start(3, |_| {}).await;
-    let leader = cluster.leader().await;
-    cluster.nodes[leader].put(put("a", "1")).await.unwrap();
-    cluster.agree().await;
-    let wiped = cluster.nodes.remove((leader + 1) % 3);
-    wiped.member.stop().await;
-    let dir = new_dir();
-    let end = end_of(start_again(&wiped, dir.path()).await).await;
-    assert!(end.contains("has lost entries") && end.contains("utl heal --force"), "{end}");
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_member_with_writes_that_a_wiped_majority_has_lost_stops_with_advice() {
-    let cluster = Cluster::start(3, |_| {}).await;
-    let leader = cluster.leader().await;
-    let [intact, wiped, outdated] = [0, 1, 2].map(|n| &cluster.nodes[(leader + n) % 3]);
-    outdated.member.stop().await;
-    intact.put(put("lost", "v")).await.unwrap();
-    wiped.member.stop().await;
-    intact.member.stop().await;
-    let dir = new_dir();
-    let majority = [start_again(outdated, outdated.path()).await, start_again(wiped, dir.path()).await];
-    for member in &majority {
-        member.join().await.unwrap();
-    }
-    let end = end_of(start_again(intact, intact.path()).await).await;
-    assert!(end.contains("another history") && end.contains("keep a copy"), "{end}");
-    for member in majority {
-        member.stop().await;
-    }
-}
-
-/// Starts a member with the configuration of a stopped one in `dir`, and does not wait until it serves.
-async fn start_again(stopped: &Node, dir: &Path) -> Member {
-    let config = stopped.member.config().clone();
-    let address = config.advertise_peer_urls[0].trim_start_matches("http://").to_owned();
-    eventually("the peer port to close", || async { TcpListener::bind(&address).is_ok() }).await;
-    let port = tokio::net::TcpListener::bind(&address).await.unwrap();
-    let config = Config { data_dir: dir.to_owned(), initial_state: InitialState::Existing, ..config };
-    let ports = forebay_server::PeerPorts { ports: vec![port.into()], ..Default::default() };
-    forebay_server::start(config, ports, &prometheus::Registry::new()).await.unwrap()
-}
-
-/// Waits until a member ends by itself. Returns the reason.
-async fn end_of(member: Member) -> String {
-    let end = tokio::time::timeout(LIMIT, member.ended()).await.expect("it stops");
-    member.stop().await;
-    end.to_string()
-}
-
-/// Starts a member without a peer port, which must be refused. Returns the error.
-async fn start_error(config: Config) -> String {
-    let registry = prometheus::Registry::new();
-    let started = forebay_server::start(config, forebay_server::PeerPorts::default(), &registry).await;
-    started.err().expect("the member is refused").to_string()
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn force_new_cluster_without_data_is_refused_unless_the_member_is_alone() {
-    let cluster = Cluster::start(3, |_| {}).await;
-    let dir = new_dir();
-    let config = Config { data_dir: dir.path().into(), ..cluster.nodes[0].member.config().clone() };
-    let is_refused = async |initial_state| {
-        let error = start_error(Config { initial_state, force_new_cluster: true, ..config.clone() }).await;
-        assert!(error.contains("has no data to continue with"), "{error}");
-    };
-    is_refused(InitialState::Existing).await;
-    for node in &cluster.nodes {
-        node.member.stop().await;
-    }
-    is_refused(InitialState::New).await;
-    assert!(!dir.path().join("member/wal").exists());
-
-    // A start without the flag waits for the others, and leaves a log that lists them.
-    let registry = prometheus::Registry::new();
-    let waiting = forebay_server::start(config.clone(), forebay_server::PeerPorts::default(), &registry).await.unwrap();
-    waiting.stop().await;
-    drop((waiting, registry));
-    is_refused(InitialState::New).await;
-
-    Node::with(|config| config.force_new_cluster = true).await.put(put("a", "1")).await.unwrap();
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn an_added_member_does_not_found_another_cluster() {
-    let cluster = Cluster::start(1, |_| {}).await;
-    let (url, dir) = (port().url, new_dir());
-    let add = MemberAddRequest { peer_ur_ls: vec![url.clone()], is_learner: false };
-    let _: MemberAddResponse = cluster.nodes[0].call("/etcdserverpb.Cluster/MemberAdd", &add).await.unwrap();
-    let mut config = Config { data_dir: dir.path().into(), ..Config::default() };
-    configure(&mut config, "m1", &url, &[cluster.list[0].clone(), ("m1".into(), vec![url.clone()])]);
-    let error = start_error(config).await;
-    assert!(error.contains("start with --initial-cluster-state=existing"), "{error}");
-    assert!(!dir.path().join("member/wal").exists());
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn force_new_cluster_turns_one_of_three_members_into_a_cluster() {
-    let mut cluster = Cluster::start(3, |_| {}).await;
-    cluster.nodes[0].put(put("a", "1")).await.unwrap();
-    cluster.agree().await;
-    let last = cluster.nodes.remove(1);
-    let id = last.member.id();
-    drop(cluster);
-    let last = last.restart_with(|config| config.force_new_cluster = true).await;
-    assert_eq!(last.range(get("a")).await.unwrap().kvs.len(), 1);
-    last.put(put("b", "1")).await.unwrap();
-    let members = last.member_list(MemberListRequest::default()).await.unwrap().members;
-    assert_eq!(members.iter().map(|member| member.id).collect::<Vec<_>>(), [id]);
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_forced_cluster_keeps_writes_whose_commit_was_not_recorded() {
-    for members in [1, 3] {
-        let cluster = Cluster::start(members, |config| config.backend_batch_interval = Duration::from_secs(3600)).await;
-        cluster.nodes[0].put(put("a", "1")).await.unwrap();
-        let survivor = cluster.nodes.last().unwrap();
-        assert_eq!(survivor.range(get("a")).await.unwrap().kvs.len(), 1);
-        let force_after_power_cut = |config: &mut Config| {
-            let db = config.snap_path().join("db");
-            let dir = LockedDataDir::lock(Arc::new(OsDisk), &db, &config.wal_path()).unwrap();
-            let (_, log) = Wal::open(&dir, wal::Options::default(), None, None).unwrap();
-            let put = log.entries.iter().rfind(|entry| entry.data.as_ref().is_some_and(|data| !data.is_empty()));
-            let commit = Some(put.unwrap().index() - 1);
-            std::fs::remove_dir_all(config.wal_path()).unwrap();
-            let mut wal = Wal::create(&dir, wal::Options::default(), log.metadata).unwrap();
-            wal.append(Some(&raftpb::HardState { commit, ..log.hard_state }), &log.entries, true).unwrap();
-            config.force_new_cluster = true;
-        };
-        let forced = survivor.crashed_with(force_after_power_cut).await;
-        assert_eq!(forced.range(get("a")).await.unwrap().kvs.len(), 1, "of {members}");
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_member_that_joins_a_forced_cluster_gets_its_bumped_revision() {
-    let mut cluster = Cluster::start(2, |_| {}).await;
-    cluster.nodes[0].put(put("a", "1")).await.unwrap();
-    let revision = cluster.agree().await;
-    let mut last = cluster.nodes.remove(0).stopped().await;
-    cluster.nodes.remove(0).stopped().await;
-    (last.config.force_new_cluster, last.config.force_new_cluster_bump_amount) = (true, 1000);
-    let error = start_error(Config { force_new_cluster_bump_amount: 1 << 63, ..last.config.clone() }).await;
-    assert!(error.contains("is too large"), "{error}");
-    cluster.nodes.push(last.start().await);
-    cluster.nodes[0].put(put("b", "1")).await.unwrap();
-    let joined = cluster.join(&HeaderMap::new(), |config| drop(config.initial_cluster.remove(1))).await;
-    assert_eq!(joined.range(get("b")).await.unwrap().kvs[0].mod_revision, revision + 1001);
-    assert_eq!(cluster.agree().await, revision + 1001);
 }

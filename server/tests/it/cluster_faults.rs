@@ -2,17 +2,13 @@
 //! begins with its row in `docs/FAULTS.md`.
 
 use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering::SeqCst},
-    },
+    sync::atomic::{AtomicBool, Ordering::SeqCst},
     time::{Duration, Instant},
 };
 
 use forebay_edge::http::Probes as _;
 use forebay_proto::{Error, etcdserverpb::*};
 use forebay_server::{Config, MemberProbes};
-use forebay_storage::disk::{Disk, sim::SimDisk};
 use futures::{StreamExt as _, future::join_all, stream::FuturesUnordered};
 use tonic::{Code, Status};
 
@@ -48,13 +44,11 @@ async fn put_with_retries(node: &Node, key: &str) {
 async fn k17_a_slow_disk_delays_only_requests_that_need_it_and_expires_no_lease() {
     const SYNC: Duration = Duration::from_millis(500);
     const PUTS: usize = 60;
-    let disks: Vec<SimDisk> = (0..3).map(|_| SimDisk::new()).collect();
-    let own = |disk: &SimDisk| Arc::new(disk.clone()) as Arc<dyn Disk>;
     // The election timeout is shorter than a slow sync.
     let hasty = |config: &mut Config| {
         (config.unsafe_no_fsync, config.election_timeout) = (false, Duration::from_millis(200));
     };
-    let cluster = Cluster::start_on(disks.iter().map(own).collect(), hasty).await;
+    let (cluster, disks) = Cluster::simulated(3, hasty).await;
     let follower = (cluster.leader().await + 1) % 3;
 
     // The other two members are a quorum without the slow follower.
@@ -93,10 +87,8 @@ async fn k17_a_slow_disk_delays_only_requests_that_need_it_and_expires_no_lease(
 #[tokio::test(flavor = "multi_thread")]
 async fn k17_a_renewal_that_waits_for_slow_disks_lasts_as_long_as_its_response_says() {
     const SYNC: Duration = Duration::from_millis(2_500);
-    let disks: Vec<SimDisk> = (0..3).map(|_| SimDisk::new()).collect();
-    let own = |disk: &SimDisk| Arc::new(disk.clone()) as Arc<dyn Disk>;
     let patient = |config: &mut Config| (config.unsafe_no_fsync, config.election_timeout) = (false, SYNC * 2);
-    let cluster = Cluster::start_on(disks.iter().map(own).collect(), patient).await;
+    let (cluster, disks) = Cluster::simulated(3, patient).await;
     let place = cluster.leader().await;
     let leader = &cluster.nodes[place];
     leader.grant(grant(7, 60)).await.unwrap();
@@ -116,15 +108,14 @@ async fn k17_a_renewal_that_waits_for_slow_disks_lasts_as_long_as_its_response_s
 
 #[tokio::test(flavor = "multi_thread")]
 async fn k17_a_lease_can_be_renewed_after_a_stall_that_was_longer_than_its_ttl() {
-    let disk = SimDisk::new();
-    let cluster = Cluster::start_on(vec![Arc::new(disk.clone())], |config| config.unsafe_no_fsync = false).await;
+    let (cluster, disks) = Cluster::simulated(1, |config| config.unsafe_no_fsync = false).await;
     let member = &cluster.nodes[cluster.leader().await];
     member.grant(grant(7, 4)).await.unwrap();
     member.grant(grant(8, 4)).await.unwrap();
-    disk.slow_down(Duration::from_secs(6));
+    disks[0].slow_down(Duration::from_secs(6));
     let recovering = async {
         eventually("the stall", || async { member.metric("forebay_server_stalled_seconds") > 0.0 }).await;
-        disk.slow_down(Duration::ZERO);
+        disks[0].slow_down(Duration::ZERO);
     };
     tokio::join!(put_with_retries(member, "k"), recovering);
     assert_eq!(renew(member, 7).await.unwrap(), 4);
@@ -135,9 +126,7 @@ async fn k17_a_lease_can_be_renewed_after_a_stall_that_was_longer_than_its_ttl()
 
 #[tokio::test(flavor = "multi_thread")]
 async fn k17_a_stalled_member_says_so_and_names_no_leader_while_the_others_go_on() {
-    let disks: Vec<SimDisk> = (0..3).map(|_| SimDisk::new()).collect();
-    let own = |disk: &SimDisk| Arc::new(disk.clone()) as Arc<dyn Disk>;
-    let cluster = Cluster::start_on(disks.iter().map(own).collect(), |config| config.unsafe_no_fsync = false).await;
+    let (cluster, disks) = Cluster::simulated(3, |config| config.unsafe_no_fsync = false).await;
     let leader = cluster.leader().await;
     let place = (leader + 1) % 3;
     let stalled = &cluster.nodes[place];
