@@ -135,7 +135,7 @@ unsafe fn release_chunk(chunk: *mut Holders) {
 mod tests {
     use std::{slice, thread};
 
-    use rand::{Rng as _, SeedableRng as _, rngs::StdRng, seq::SliceRandom as _};
+    use rand::{RngExt as _, SeedableRng as _, rngs::StdRng, seq::SliceRandom as _};
 
     use super::{super::Allocator, *};
 

@@ -30,7 +30,7 @@ use forebay_proto::{
     },
     mvccpb::KeyValue,
 };
-use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
+use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use tonic::transport::Channel;
 
 use crate::{

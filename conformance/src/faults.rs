@@ -10,7 +10,7 @@ use forebay_loadtest::{
     history::{Recording, RecordingConfig},
 };
 use forebay_proto::etcdserverpb::{DefragmentRequest, maintenance_client::MaintenanceClient};
-use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
+use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use rustix::process::Signal;
 use tokio::time::sleep;
 

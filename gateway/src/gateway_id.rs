@@ -3,7 +3,7 @@
 use std::fmt;
 
 use http::HeaderName;
-use rand::Rng as _;
+use rand::RngExt as _;
 
 /// Metadata key with the IDs of the gateways that a call has passed through, separated by commas.
 pub(crate) const VIA: HeaderName = HeaderName::from_static("forebay-via");

@@ -20,7 +20,7 @@ use forebay_proto::{
     etcdserverpb::{RangeRequest, ResponseHeader},
 };
 use imbl::OrdMap;
-use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
+use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use rustix::time::{ClockId, clock_gettime};
 
 const VALUE: [u8; 256] = [b'v'; 256];

@@ -17,7 +17,7 @@ use forebay_keyspace::{Batch, Change, Put, Revision, Version};
 use forebay_proto::etcdserverpb::WatchCreateRequest;
 use forebay_proto::mvccpb::{Event, KeyValue};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt as _, SeedableRng};
 
 const BASE: HeaderBase =
     HeaderBase { cluster_id: 0xcdf8_1819_4e3a_8c32, member_id: 0x8e9e_05c5_2164_694d, raft_term: 7 };

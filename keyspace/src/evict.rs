@@ -259,7 +259,7 @@ fn cutoff(by_rank: &[u64], mut wanted: u64) -> Option<(usize, u64)> {
 mod tests {
     use std::sync::Arc;
 
-    use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
+    use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 
     use super::*;
     use crate::{

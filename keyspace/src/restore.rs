@@ -216,7 +216,7 @@ fn history(versions: &[Version], before: &[Option<u32>], compacted: i64) -> VecD
 
 #[cfg(test)]
 mod tests {
-    use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
+    use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 
     use super::*;
     use crate::{CompactStep, record::Put};

@@ -10,7 +10,7 @@ use std::{
 
 use bytes::Bytes;
 use forebay_proto::etcdserverpb::{kv_client::KvClient, watch_client::WatchClient, *};
-use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
+use rand::{RngExt as _, SeedableRng as _, rngs::SmallRng};
 use tokio::{sync::mpsc, task::JoinSet};
 use tokio_stream::wrappers::ReceiverStream;
 

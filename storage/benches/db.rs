@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use forebay_storage::db::{APPEND_FILL, Db, Options};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt as _, SeedableRng};
 
 const KEYS: u64 = 1_000_000;
 const BATCH: u64 = 10_000;

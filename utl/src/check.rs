@@ -24,10 +24,9 @@ use forebay_storage::{
     },
 };
 use prost::Message as _;
-use sha2::{Digest as _, Sha256};
 
 use crate::{
-    error::{Context as _, Error, Result},
+    error::{Error, Result},
     files, migrate,
 };
 
@@ -99,10 +98,7 @@ fn digest(path: &Path) -> Result<String> {
     let Some(expected) = expected else {
         return Ok("none: a file of a data directory, not a saved snapshot".to_owned());
     };
-    let file = std::fs::File::open(path).context("open", path)?;
-    let mut hash = Sha256::new();
-    std::io::copy(&mut std::io::Read::take(file, len), &mut hash).context("read", path)?;
-    if hash.finalize()[..] == expected {
+    if files::compute_digest(path, len, |_| Ok(()))? == expected {
         return Ok(format!("sha256 matches {len} bytes"));
     }
     Err(Error::refused_with(

@@ -15,6 +15,7 @@ use forebay_storage::{
     disk::OsDisk,
     schema::KEY,
 };
+use sha2::{Digest as _, Sha256};
 
 use crate::error::{Context as _, Error, Result};
 
@@ -180,6 +181,21 @@ pub fn digest(path: &Path) -> Result<(u64, Option<[u8; DIGEST]>)> {
     file.seek(SeekFrom::End(-(DIGEST as i64))).context("read", path)?;
     file.read_exact(&mut digest).context("read", path)?;
     Ok((len - DIGEST as u64, Some(digest)))
+}
+
+/// Computes the digest of the first `len` bytes of a file. `each` gets those bytes too, in chunks.
+pub(crate) fn compute_digest(path: &Path, len: u64, mut each: impl FnMut(&[u8]) -> Result<()>) -> Result<[u8; DIGEST]> {
+    const CHUNK: usize = 1 << 20;
+    let mut file = File::open(path).context("open", path)?;
+    let (mut buffer, mut hash, mut left) = (vec![0; CHUNK], Sha256::new(), len);
+    while left > 0 {
+        let chunk = &mut buffer[..usize::try_from(left).map_or(CHUNK, |left| left.min(CHUNK))];
+        file.read_exact(chunk).context("read", path)?;
+        hash.update(&chunk);
+        each(chunk)?;
+        left -= chunk.len() as u64;
+    }
+    Ok(hash.finalize().into())
 }
 
 /// Refuses a directory that is not empty.

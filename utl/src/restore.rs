@@ -6,7 +6,7 @@
 use std::{
     collections::BTreeSet,
     fs::{self, File, OpenOptions},
-    io::{Read as _, Write as _},
+    io::Write as _,
     os::unix::fs::OpenOptionsExt as _,
     path::{Component, Path, PathBuf},
     sync::Arc,
@@ -27,7 +27,6 @@ use forebay_storage::{
     wal::{self, Wal},
 };
 use prost::Message as _;
-use sha2::{Digest as _, Sha256};
 
 use crate::{
     error::{Context as _, Error, Result},
@@ -277,8 +276,7 @@ impl Cluster {
 /// Copies the db file out of a snapshot, durably. The digest at the snapshot's end must be present and correct, unless
 /// `skip_hash_check` is true.
 fn copy_verified(from: &Path, mut target: File, to: &Path, skip_hash_check: bool) -> Result<()> {
-    const CHUNK: usize = 1 << 20;
-    let (mut left, digest) = files::digest(from)?;
+    let (len, digest) = files::digest(from)?;
     if digest.is_none() && !skip_hash_check {
         return Err(Error::refused_with(
             "snapshot missing hash but --skip-hash-check=false",
@@ -286,17 +284,7 @@ fn copy_verified(from: &Path, mut target: File, to: &Path, skip_hash_check: bool
              hash is truncated: save it again",
         ));
     }
-    let mut source = File::open(from).context("open", from)?;
-    let mut chunk = vec![0; CHUNK];
-    let mut hash = Sha256::new();
-    while left > 0 {
-        let want = usize::try_from(left).map_or(CHUNK, |left| left.min(CHUNK));
-        source.read_exact(&mut chunk[..want]).context("read", from)?;
-        hash.update(&chunk[..want]);
-        target.write_all(&chunk[..want]).context("write", to)?;
-        left -= want as u64;
-    }
-    let found: [u8; files::DIGEST] = hash.finalize().into();
+    let found = files::compute_digest(from, len, |chunk| target.write_all(chunk).context("write", to))?;
     if let Some(digest) = digest.filter(|digest| *digest != found && !skip_hash_check) {
         let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
         return Err(Error::refused_with(

@@ -13,7 +13,7 @@ mod sender;
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
-use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
+use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 
 use self::{
     actions::{Action, ActionGenerator},

@@ -11,7 +11,7 @@ use forebay_proto::etcdserverpb::{
     lease_client::LeaseClient, maintenance_client::MaintenanceClient, *,
 };
 use futures::future::join_all;
-use rand::{Rng as _, rngs::StdRng, seq::IndexedRandom as _};
+use rand::{RngExt as _, rngs::StdRng, seq::IndexedRandom as _};
 use tonic::{Code, Request, Status, transport::Channel};
 
 use super::{

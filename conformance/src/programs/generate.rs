@@ -6,7 +6,7 @@ use forebay_proto::etcdserverpb::{
     compare::{CompareResult, TargetUnion},
     request_op,
 };
-use rand::{Rng as _, SeedableRng as _, rngs::StdRng, seq::IndexedRandom as _};
+use rand::{RngExt as _, SeedableRng as _, rngs::StdRng, seq::IndexedRandom as _};
 
 use super::Op;
 use crate::cases::requests::{FROM, Operation as _, compare};

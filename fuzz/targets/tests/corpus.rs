@@ -11,7 +11,7 @@ use std::{
 };
 
 use forebay_fuzz_targets::{TARGETS, Target};
-use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
+use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 
 /// Longer inputs are not generated, because shorter ones find the same bugs.
 const INPUT_LEN_MAX: usize = 64 << 10;

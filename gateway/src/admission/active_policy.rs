@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use forebay_policies::{Policy, RuleId, adaptive::GradientConfig};
 use prometheus::IntCounter;
-use rand::Rng as _;
+use rand::RngExt as _;
 
 use super::{flowcontrol::seats::Seats, identity::IdentityRules, metrics::AdmissionMetrics};
 

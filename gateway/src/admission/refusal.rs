@@ -13,7 +13,7 @@ use forebay_policies::{Cost, Limit, LimitRefusal, Limits, Policy, Request, quota
 use forebay_proto::{Error, NEVER_SENT, rpc};
 use http::{HeaderMap, HeaderName, HeaderValue};
 use prost::Message as _;
-use rand::Rng as _;
+use rand::RngExt as _;
 use tonic::{Code, Status};
 
 use crate::response;

@@ -34,7 +34,7 @@ use forebay_proto::{
 use futures::FutureExt as _;
 use http::HeaderMap;
 use http_body::Frame;
-use rand::Rng as _;
+use rand::RngExt as _;
 use tokio::time::Sleep;
 use tonic::{Code, Status};
 

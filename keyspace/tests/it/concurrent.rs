@@ -11,7 +11,7 @@ use forebay_keyspace::{
     eval::{self, RangeChunk, RangeChunks, RangeResult},
 };
 use forebay_proto::{Error, KeyRange, etcdserverpb::RangeRequest};
-use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
+use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 
 const ROUNDS: usize = 800;
 /// Number of keys that every txn writes, with its revision as the value.

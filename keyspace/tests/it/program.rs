@@ -17,7 +17,7 @@ use forebay_proto::{
     },
 };
 use prost::Message;
-use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
+use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 
 use crate::model::{LEASES, Model};
 

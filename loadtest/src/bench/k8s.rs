@@ -14,7 +14,7 @@ use forebay_proto::{
     },
     prefix_end,
 };
-use rand::{Rng as _, rngs::SmallRng};
+use rand::{RngExt as _, rngs::SmallRng};
 use tonic::Status;
 
 use super::scenario::{put_op, value};

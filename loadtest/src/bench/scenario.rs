@@ -7,7 +7,7 @@ use forebay_proto::{
     etcdserverpb::{PutRequest, RequestOp, TxnRequest, kv_client::KvClient, request_op},
     prefix_end,
 };
-use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
+use rand::{RngExt as _, SeedableRng as _, rngs::SmallRng};
 use tokio::task::JoinSet;
 
 use super::replay::Recording;

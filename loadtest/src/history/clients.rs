@@ -16,7 +16,7 @@ use forebay_proto::{
     },
     prefix_end,
 };
-use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
+use rand::{RngExt as _, SeedableRng as _, rngs::SmallRng};
 use tonic::{Code, Status};
 
 use super::Recorder;

@@ -1,6 +1,6 @@
 use std::{collections::HashMap, time::Duration};
 
-use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
+use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 
 use super::*;
 use crate::{Codel, file::resolve::default_level, testing::start, units::Percent};

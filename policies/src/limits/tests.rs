@@ -1,6 +1,6 @@
 use bytes::Bytes;
 use forebay_proto::KeyRange;
-use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
+use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 
 use super::*;
 use crate::{Client, Rpc, file, testing::start};

@@ -16,7 +16,7 @@ use forebay_policies::{
     adaptive::{AdaptiveLimit, GradientConfig, UpstreamOutcome},
 };
 use forebay_proto::KeyRange;
-use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
+use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 
 /// A client that sends the same request again and again, without waiting for responses.
 #[derive(Clone)]

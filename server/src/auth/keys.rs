@@ -102,7 +102,7 @@ impl KeySpan {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
+    use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 
     fn keys(ranges: &[(&[u8], &[u8])]) -> KeySet {
         let mut keys = KeySet::default();

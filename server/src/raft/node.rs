@@ -16,7 +16,7 @@ use raft::{
     Config, ProgressState, RawNode, SnapshotStatus, StateRole,
     eraftpb::{Entry, Message, MessageType},
 };
-use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
+use rand::{RngExt as _, SeedableRng as _, rngs::SmallRng};
 
 use super::{
     Progress, RaftError,

@@ -15,7 +15,7 @@ use forebay_proto::etcdserverpb::{
     compare::TargetUnion, request_op::Request,
 };
 use prost::Message as _;
-use rand::{Rng as _, seq::IndexedRandom as _};
+use rand::{RngExt as _, seq::IndexedRandom as _};
 use tokio::sync::oneshot::{self, error::TryRecvError};
 
 use super::{

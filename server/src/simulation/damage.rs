@@ -21,7 +21,7 @@ use forebay_storage::{
     schema,
     wal::{self, Wal},
 };
-use rand::{Rng, seq::IndexedRandom as _};
+use rand::{Rng, RngExt as _, seq::IndexedRandom as _};
 
 use super::{
     member::{Machine, db_options},

@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use forebay_proto::raftpb::{ConfChange, ConfChangeType};
 use forebay_storage::{failpoint::Point, snap::member_json};
-use rand::{Rng as _, seq::IndexedRandom as _};
+use rand::{RngExt as _, seq::IndexedRandom as _};
 
 use super::{
     failpoints::catch_failpoint,

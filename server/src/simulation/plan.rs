@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use forebay_storage::failpoint::Point;
-use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
+use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 
 /// A bug that is added on purpose, to test that the simulation finds it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -13,7 +13,7 @@ use forebay_proto::{
     raftpb::{Message, MessageType},
 };
 use prost::Message as _;
-use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
+use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 
 use super::{
     clients::Client,

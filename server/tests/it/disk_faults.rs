@@ -6,7 +6,7 @@ use std::{io::ErrorKind, sync::Arc, time::Duration};
 use forebay_server::{Config, StartError};
 use forebay_storage::disk::{Disk as _, sim::SimDisk};
 use futures::FutureExt as _;
-use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
+use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use tempfile::TempDir;
 
 use crate::support::{Node, get, new_dir, put};

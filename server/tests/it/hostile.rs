@@ -8,7 +8,7 @@ use forebay_proto::{
 };
 use http::HeaderMap;
 use prost::Message;
-use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
+use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use tonic::{Code, Status};
 
 use crate::support::{

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use forebay_server::{AutoCompaction, InitialState};
-use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
+use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use serde::Deserialize;
 
 use super::*;

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use forebay_storage::db::{Db, Error, Options};
 use forebay_storage::disk::{Disk as _, sim::SimDisk};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt as _, SeedableRng};
 
 use crate::model::{Model, change, content};
 

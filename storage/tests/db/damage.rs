@@ -12,7 +12,7 @@ use forebay_storage::disk::{
 };
 use forebay_storage::schema;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt as _, SeedableRng};
 
 use crate::model::{self, Model, content};
 

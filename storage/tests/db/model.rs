@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use forebay_storage::db::{APPEND_FILL, Db, Error, Options, ReadTxn, WriteTxn};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt as _, SeedableRng};
 
 type Bucket = BTreeMap<Vec<u8>, Vec<u8>>;
 pub(crate) type Model = BTreeMap<Vec<u8>, Bucket>;

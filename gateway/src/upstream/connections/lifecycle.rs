@@ -13,7 +13,7 @@
 
 use std::time::{Duration, Instant};
 
-use rand::Rng;
+use rand::{Rng, RngExt as _};
 
 /// Pause after the first failed attempt. Each further failure multiplies the pause by `PAUSE_FACTOR`, up to
 /// `PAUSE_MAX`.

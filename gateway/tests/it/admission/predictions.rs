@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use forebay_proto::etcdserverpb::{Compare, DeleteRangeRequest, RequestOp, TxnRequest, request_op};
-use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
+use rand::{RngExt as _, SeedableRng as _, rngs::SmallRng};
 use serde_json::Value;
 
 use super::{quotas::TxnStore, *};

@@ -20,7 +20,7 @@ use futures::future::{BoxFuture, join_all};
 use http_body_util::BodyExt as _;
 use parking_lot::Mutex;
 use prost::Message as _;
-use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
+use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use tokio::time;
 
 use super::{page, policy};

@@ -10,7 +10,7 @@ use std::{
 
 use forebay_proto::etcdserverpb::watch_create_request::FilterType;
 use prost::Message as _;
-use rand::{Rng, SeedableRng, rngs::StdRng, seq::SliceRandom as _};
+use rand::{RngExt as _, SeedableRng, rngs::StdRng, seq::SliceRandom as _};
 
 use super::*;
 use crate::watch::{

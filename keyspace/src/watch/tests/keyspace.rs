@@ -1,7 +1,7 @@
 //! The hub with the real keyspace: watches resume after a compaction, a restart and a snapshot.
 
 use forebay_proto::KeyRange;
-use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
+use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 
 use super::{super::mailbox::PENDING_ITEMS_MAX, *};
 use crate::{CompactStep, Keyspace, Restore};

@@ -13,7 +13,7 @@ use forebay_proto::KeyRange;
 use forebay_proto::etcdserverpb::watch_create_request::FilterType;
 use forebay_proto::mvccpb::Event;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt as _, SeedableRng};
 
 use super::*;
 

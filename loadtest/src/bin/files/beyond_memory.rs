@@ -18,7 +18,7 @@ use forebay_proto::etcdserverpb::{
     CompactionRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, kv_client::KvClient, request_op,
 };
 use futures::{StreamExt as _, TryStreamExt as _, future::try_join_all, stream};
-use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
+use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use tokio::time::timeout;
 
 use crate::{

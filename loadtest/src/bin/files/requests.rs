@@ -16,7 +16,7 @@ use futures::{
     stream::{self, FuturesUnordered},
 };
 use hdrhistogram::Histogram;
-use rand::{RngCore as _, SeedableRng as _, rngs::StdRng};
+use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 
 /// Concurrent requests while filling.
 pub(crate) const IN_FLIGHT: usize = 64;

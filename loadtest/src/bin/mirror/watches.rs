@@ -19,7 +19,7 @@ use forebay_proto::etcdserverpb::{
     watch_request::RequestUnion,
 };
 use futures::{StreamExt as _, stream};
-use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
+use rand::{RngExt as _, SeedableRng as _, rngs::SmallRng};
 use tokio::task::JoinSet;
 
 use crate::{

@@ -11,7 +11,7 @@ use forebay_proto::{
     },
     mvccpb::Event,
 };
-use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
+use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 
 use super::{
     super::{Answer, History, Model, Operation, Outcome, Refusal, Request, Time, Watch, WatchMessage, check},

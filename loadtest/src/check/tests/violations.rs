@@ -153,7 +153,7 @@ fn two_writes_cannot_share_a_revision() {
     is_found(
         |history, rng| {
             let writes = answered(history).filter(|(.., response)| reports_change(response));
-            let chosen: Vec<usize> = writes.map(|(index, ..)| index).choose_multiple(rng, 2);
+            let chosen: Vec<usize> = writes.map(|(index, ..)| index).sample(rng, 2);
             let [a, b] = chosen[..] else { return None };
             let taken = revision(response_mut(history, a));
             set_header(response_mut(history, b), taken);

@@ -10,7 +10,7 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use rand::Rng as _;
+use rand::RngExt as _;
 
 /// Letters before the dot. They have 136 random bits; etcd's 16 letters have 91. etcd members accept any number of
 /// letters.

@@ -1,6 +1,6 @@
 //! Messages that no correct member sends. They are refused, and never cause a panic.
 
-use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
+use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 
 use super::*;
 

@@ -1,6 +1,6 @@
 //! Power cuts and failing calls. Acknowledged entries must be there; all others are complete or missing.
 
-use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
+use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 
 use super::*;
 

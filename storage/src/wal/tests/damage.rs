@@ -1,6 +1,6 @@
 //! Torn tails are cut off, damage is refused, and no input makes the reader panic.
 
-use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
+use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 
 use super::*;
 use crate::disk::sim::Corruption;
