@@ -4,8 +4,8 @@
 //! out a user, and trying one password for every user is limited too. Successful logins are not limited: a thousand
 //! clients of one user may start at once.
 //!
-//! A wrong password that is repeated is no new guess. It counts for itself instead of the user, so that a client with a
-//! stale password does not lock out others at its address.
+//! A wrong password that is repeated is no new guess. It counts for itself and for the repetitions from its address, so
+//! that clients with stale passwords do not lock out others at that address.
 //!
 //! The memory is bounded: the clients that have not tried for the longest time are forgotten first.
 
@@ -33,12 +33,27 @@ const CLIENTS_MAX: u64 = 24_576;
 /// Failed logins per second of one user at one address. This is enough for typing errors and for a client with a wrong
 /// password.
 const OF_USER: u32 = 1;
-/// Failed logins per second of all users at one address.
+/// New wrong passwords per second of all users at one address. As many repeated ones are allowed.
 const OF_ADDRESS: u32 = 5;
 /// The burst, as a number of seconds at the rate.
 const BURST_SECONDS: u32 = 10;
 
 type FailureLimiter = RateLimiter<NotKeyed, InMemoryState, FakeRelativeClock, StateInformationMiddleware>;
+
+/// The failed logins from one address that count together.
+#[derive(Hash)]
+enum FailureScope<'a> {
+    Password {
+        user: &'a [u8],
+        password: &'a [u8],
+    },
+    /// The new wrong passwords of a user.
+    User(&'a [u8]),
+    /// The new wrong passwords of all users.
+    Guesses,
+    /// The repeated wrong passwords of all users.
+    Repetitions,
+}
 
 /// The recent failed logins.
 #[derive(Debug)]
@@ -61,7 +76,8 @@ impl FailedLoginLimiter {
 
     /// The time until a login of this user from this address is allowed; zero if it is allowed now.
     pub fn wait(&self, now: Instant, address: IpAddr, user: &[u8], password: &[u8]) -> Duration {
-        let known = self.keys(address, user, password).into_iter().filter_map(|(key, _)| self.failures.get(&key));
+        let counters = self.counters(address, user, password);
+        let known = counters.into_iter().filter_map(|(key, _)| self.failures.get(&key));
         known.map(|(_, allowed)| allowed.saturating_duration_since(now)).max().unwrap_or_default()
     }
 
@@ -70,9 +86,7 @@ impl FailedLoginLimiter {
     pub fn failed(&mut self, now: Instant, address: IpAddr, user: &[u8], password: &[u8]) {
         self.clock.0.advance(now.saturating_duration_since(self.clock.1));
         self.clock.1 = self.clock.1.max(now);
-        let keys @ [_, (of_password, _), _] = self.keys(address, user, password);
-        let is_repeated = self.failures.contains_key(&of_password);
-        for (key, rate) in keys.into_iter().skip(is_repeated.into()) {
+        for (key, rate) in self.counters(address, user, password) {
             let burst = rate * BURST_SECONDS;
             let [rate, capacity] = [rate, 2 * burst].map(|count| NonZeroU32::new(count).unwrap_or(NonZeroU32::MIN));
             let quota = Quota::per_second(rate).allow_burst(capacity);
@@ -83,11 +97,15 @@ impl FailedLoginLimiter {
         }
     }
 
-    /// The keys of the user at this address, of its password there, and of the address, each with its failures per
-    /// second.
-    fn keys(&self, address: IpAddr, user: &[u8], password: &[u8]) -> [(u64, u32); 3] {
-        [(Some((user, None)), OF_USER), (Some((user, Some(password))), OF_USER), (None, OF_ADDRESS)]
-            .map(|(login, rate)| (self.hasher.hash_one((host_address(address), login)), rate * self.clients))
+    /// The keys under which a failure of this login counts, each with its failures per second.
+    fn counters(&self, address: IpAddr, user: &[u8], password: &[u8]) -> Vec<(u64, u32)> {
+        let counter = |scope, rate| (self.hasher.hash_one((host_address(address), scope)), rate * self.clients);
+        let of_password = counter(FailureScope::Password { user, password }, OF_USER);
+        if self.failures.contains_key(&of_password.0) {
+            vec![of_password, counter(FailureScope::Repetitions, OF_ADDRESS)]
+        } else {
+            vec![of_password, counter(FailureScope::User(user), OF_USER), counter(FailureScope::Guesses, OF_ADDRESS)]
+        }
     }
 }
 
@@ -143,6 +161,21 @@ mod tests {
             assert!(table.wait(now, HERE, b"root", b"right").is_zero());
         }
         assert!((68..=71).contains(&passed), "{passed}");
+    }
+
+    #[test]
+    fn stale_passwords_of_many_users_are_limited_together_and_lock_nobody_out() {
+        let mut table = FailedLoginLimiter::new(RandomState::new(), start(), 1);
+        let mut passed = 0;
+        for attempt in 0..6_000 {
+            let (now, user) = (start() + Duration::from_millis(10) * attempt, (attempt % 20).to_be_bytes());
+            if table.wait(now, HERE, &user, b"stale").is_zero() {
+                table.failed(now, HERE, &user, b"stale");
+                passed += 1;
+            }
+            assert!(table.wait(now, HERE, &user, b"right").is_zero(), "attempt {attempt}");
+        }
+        assert!((360..=370).contains(&passed), "{passed}");
     }
 
     #[test]
