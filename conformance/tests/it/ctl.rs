@@ -36,7 +36,7 @@ tests! {
     Light commands_with_cluster_reach_each_member_behind_a_gateway;
     Light a_new_watch_works_after_the_token_has_expired;
     Light the_password_is_read_once_for_all_endpoints;
-    Light a_member_that_is_down_does_not_hide_the_status_of_others_with_auth;
+    Light with_auth_commands_for_each_endpoint_go_on_after_one_that_is_down;
     Light endpoints_may_be_written_as_for_etcdctl;
     Light a_log_gets_the_reason_why_there_is_no_connection;
     Light endpoints_that_accept_and_do_not_serve_get_no_request;
@@ -160,12 +160,17 @@ async fn the_password_is_read_once_for_all_endpoints() -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn a_member_that_is_down_does_not_hide_the_status_of_others_with_auth() -> anyhow::Result<()> {
+async fn with_auth_commands_for_each_endpoint_go_on_after_one_that_is_down() -> anyhow::Result<()> {
     let target = member_with_auth(&[]).await?;
     let endpoints = format!("{},{}", forebay_loadtest::process::free_address()?, target.client);
-    let words = ["--user=root:secret", "--dial-timeout=10s", "--command-timeout=60s", "endpoint", "status"];
-    let (status, output) = run(&endpoints, &words, "")?;
-    assert!(status == Some(2) && output.contains(&format!("{}, ", target.client)), "{status:?}: {output}");
+    let flags = ["--user=root:secret", "--dial-timeout=10s", "--command-timeout=60s"];
+    for (command, expected) in [
+        (&["endpoint", "status"][..], format!("{}, ", target.client)),
+        (&["defrag"], format!("Finished defragmenting etcd member[{}]", target.client)),
+    ] {
+        let (status, output) = run(&endpoints, &[&flags, command].concat(), "")?;
+        assert!(status == Some(2) && output.contains(&expected), "{status:?}: {output}");
+    }
     Ok(())
 }
 

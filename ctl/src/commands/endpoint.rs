@@ -17,7 +17,7 @@ use tonic::{Request, metadata::MetadataValue};
 
 use super::cluster;
 use crate::{
-    call::{Call, connect, run_utl},
+    call::{Call, run_utl},
     client::{Client, ClientSettings, Error, RetryPolicy, stubs},
     go,
     outcome::{CommandResult, Failure, status},
@@ -126,9 +126,24 @@ pub async fn ask_status(client: &Client, until: Option<Instant>) -> Result<Statu
     client.call(RetryPolicy::Safe, until, StatusRequest {}, send).await
 }
 
+/// Connects to one of several endpoints. If its member does not answer the login, this stores etcdctl's failure in
+/// `failed_login` and returns `None`, so that the command can go on with the others.
+async fn connect_or_skip(
+    call: &Call,
+    endpoint: &str,
+    failed_login: &mut Option<Failure>,
+) -> Result<Option<Rc<Client>>, Failure> {
+    match Client::new(call.settings(vec![endpoint.to_owned()])?).await {
+        Ok(client) => Ok(Some(client)),
+        Err(error @ Error::Deadline { .. }) => {
+            *failed_login = Some(Failure::request(status::CONNECTION, &error));
+            Ok(None)
+        }
+        Err(error) => Err(Failure::request(status::CONNECTION, &error)),
+    }
+}
+
 /// Sends a request to one endpoint after another. Returns the responses, and the last failure if there was one.
-///
-/// A member that does not answer the login gives etcdctl's failure, but does not hide the responses of the others.
 async fn each<A>(
     call: &Call,
     what: &str,
@@ -137,14 +152,7 @@ async fn each<A>(
 ) -> Result<(Vec<(String, A)>, Option<Failure>), Failure> {
     let (mut answers, mut failed, mut failed_login) = (Vec::new(), None, None);
     for endpoint in endpoints(call).await? {
-        let client = match Client::new(call.settings(vec![endpoint.clone()])?).await {
-            Ok(client) => client,
-            Err(error @ Error::Deadline { .. }) => {
-                failed_login = Some(Failure::request(status::CONNECTION, &error));
-                continue;
-            }
-            Err(error) => return Err(Failure::request(status::CONNECTION, &error)),
-        };
+        let Some(client) = connect_or_skip(call, &endpoint, &mut failed_login).await? else { continue };
         match ask(&client, call.deadline()).await {
             Ok(answer) => answers.push((endpoint, answer)),
             Err(error) => {
@@ -183,9 +191,9 @@ pub async fn defragment(call: Rc<Call>) -> CommandResult {
         let words = ["defrag", "--data-dir", &data_dir].map(str::to_owned);
         return run_utl(&call, &words);
     }
-    let mut has_failed = false;
+    let (mut failed, mut failed_login) = (None, None);
     for endpoint in endpoints(&call).await? {
-        let client = connect(call.settings(vec![endpoint.clone()])?).await?;
+        let Some(client) = connect_or_skip(&call, &endpoint, &mut failed_login).await? else { continue };
         let mut progress = Progress::new();
         progress.show(&format!("defragmenting {endpoint}, which answers nobody meanwhile"));
         let began = Instant::now();
@@ -195,7 +203,7 @@ pub async fn defragment(call: Rc<Call>) -> CommandResult {
         match defragmented {
             Ok(()) => screen::print_line(&format!("Finished defragmenting etcd member[{endpoint}]. took {took}"))?,
             Err(error) => {
-                has_failed = true;
+                failed = Some(Failure::already_printed());
                 screen::print_error(&format!("Failed to defragment etcd member[{endpoint}]. took {took}. ({error})"));
                 if matches!(error, Error::Deadline { because: None }) {
                     screen::print_hint("The member goes on with it. --command-timeout says how long to wait.");
@@ -203,7 +211,7 @@ pub async fn defragment(call: Rc<Call>) -> CommandResult {
             }
         }
     }
-    if has_failed { Err(Failure::already_printed()) } else { Ok(()) }
+    failed_login.or(failed).map_or(Ok(()), Err)
 }
 
 /// Defragments the member to which the client is connected.
