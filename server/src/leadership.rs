@@ -24,6 +24,10 @@ impl Member {
             while self.matched(to).await.is_some_and(|matched| Some(matched) < last_index) {
                 sleep(POLL_INTERVAL).await;
             }
+            // The next leader would hold up its writes for a member that may never have caught up.
+            if ![self.id(), to].contains(&self.raft_status().leader) {
+                return Err(Error::NotLeader.into());
+            }
             self.0.raft.transfer_leader(to).map_err(queue_error_status)?;
             poll_until(|| self.raft_status().leader == to).await;
             Ok(())
@@ -41,32 +45,41 @@ impl Member {
         }
     }
 
-    /// Transfers leadership away from a member that is about to go, if it leads. Gives up after two election timeouts.
+    /// Transfers leadership away from a member that is about to go, if it leads. Gives up after `time_limit`, and
+    /// after two election timeouts at the latest.
     ///
     /// Only a leader knows the progress of the others, so a follower names itself as the successor.
-    pub(crate) async fn replace_leader(&self, leader: u64) {
+    pub(crate) async fn replace_leader(&self, leader: u64, time_limit: Duration) {
         let leads = || self.raft_status().leader == leader;
         if !leads() {
             return;
         }
         let election_timeout = self.config().election_timeout;
+        let time_limit = time_limit.min(2 * election_timeout);
         let replaced = async {
             let successors = if leader == self.id() { self.successors().await } else { vec![self.id()] };
             if successors.is_empty() {
                 return;
             }
+            let wait_max = (time_limit / successors.len() as u32).min(election_timeout / 2);
             for next in successors {
                 if leads() && self.0.raft.transfer_leader(next).is_ok() {
                     // The successor may be paused, or may stop at the same time.
                     let is_gone = || next != self.id() && self.0.peers.active_since(next).is_none();
-                    let _ = timeout(election_timeout / 2, poll_until(|| !leads() || is_gone())).await;
+                    let _ = timeout(wait_max, poll_until(|| !leads() || is_gone())).await;
                 }
             }
             poll_until(|| self.knows_successor_of(leader)).await;
         };
         tokio::select! {
             () = replaced => {}
-            () = sleep(2 * election_timeout) => tracing::warn!("leadership transfer failed"),
+            () = sleep(time_limit) => {
+                tracing::warn!("leadership transfer failed");
+                // A transfer to the leader itself ends the pending one, during which raft refuses changes of members.
+                if leads() && leader == self.id() {
+                    let _ = self.0.raft.transfer_leader(leader);
+                }
+            }
             () = self.0.raft.stopped() => {}
         }
     }

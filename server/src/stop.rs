@@ -41,7 +41,7 @@ impl Member {
     pub async fn stop(&self) {
         self.drain();
         self.0.backend.begin_stop();
-        self.replace_leader(self.id()).await;
+        self.replace_leader(self.id(), std::time::Duration::MAX).await;
         self.0.raft.stop();
         let mut ended = self.0.raft_ended.subscribe();
         let _ = ended.wait_for(|ended| *ended).await;

@@ -78,8 +78,10 @@ impl Member {
             return Err(Error::MemberNotFound.into());
         }
         self.wait_for_quorum(|| Ok(()), deadline).await?;
-        let before = self.0.cluster.current().members.iter().find(|member| member.id == id).cloned();
-        let is_moving = before.as_ref().is_some_and(|old| old.peer_urls.iter().all(|url| !peer_urls.contains(url)));
+        let members = self.members();
+        let before = members.iter().find(|member| member.id == id);
+        // A leader stays reachable if it keeps a URL, or if the change is refused because another member has one.
+        let is_moving = members.iter().flat_map(|member| &member.peer_ur_ls).all(|url| !peer_urls.contains(url));
         if is_moving && id == self.raft_status().leader {
             // Leases would end, because renewals cannot reach the leader until it is restarted at its new URLs.
             self.try_to_replace_leader(id, deadline).await;
@@ -178,7 +180,7 @@ impl Member {
 
     /// Spends at most half of the remaining time on a transfer, so that the change also succeeds without one.
     async fn try_to_replace_leader(&self, leader: u64, deadline: Deadline) {
-        let _ = tokio::time::timeout(deadline.left(Instant::now()) / 2, self.replace_leader(leader)).await;
+        self.replace_leader(leader, deadline.left(Instant::now()) / 2).await;
     }
 
     /// Waits until this member knows another leader.

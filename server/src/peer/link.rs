@@ -271,7 +271,13 @@ async fn post(link: Arc<Link>, message: Message) {
     let bytes = body.len();
     let url = link.url();
     let pending = link.network.client.fetch(&url, Method::POST, "/raft", headers, Body::full(body), IO_TIMEOUT);
-    match pending.await.and_then(|answer| accepted(&link, answer.status, &answer.text())) {
+    // A follower passes on proposals and reads under the ID of their first sender, which may have been removed since.
+    let is_own = message.from() == link.network.identity.member_id;
+    let answer = pending.await;
+    if !is_own && answer.as_ref().is_ok_and(|answer| answer.status == StatusCode::FORBIDDEN) {
+        return;
+    }
+    match answer.and_then(|answer| accepted(&link, answer.status, &answer.text())) {
         Ok(()) => {
             link.activate();
             link.sent(bytes);

@@ -2,7 +2,8 @@
 //!
 //! A call that ends early deletes its key, so that it does not block the clients behind it. The client may have called
 //! again by then, at any member, and all calls with one lease share a key. A late delete must not take the lock from
-//! such a call. So a call deletes the key only if nobody has put it since, and later calls put it again.
+//! such a call. So a call deletes the key only if nobody has put it since, and later calls put it again. A later call
+//! at an etcd member does not, so it is not protected.
 //!
 //! A key that is the oldest when a call puts it is never deleted by that call. So a key that has never waited needs no
 //! further put, as in etcd.

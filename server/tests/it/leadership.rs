@@ -7,7 +7,7 @@ use forebay_proto::{Error, etcdserverpb::*};
 use crate::{
     cluster::{Cluster, port},
     quotas::objects,
-    support::{Node, error, get, grant, put, refusal},
+    support::{Node, error, get, grant, metadata, put, refusal},
 };
 
 #[tokio::test(flavor = "multi_thread")]
@@ -132,6 +132,58 @@ async fn a_transfer_begins_only_when_its_target_has_caught_up() {
     };
     tokio::join!(tokio::time::timeout(Duration::from_secs(20), moved), recovery).0.unwrap().unwrap();
     assert_eq!(cluster.leader().await, target);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_transfer_that_waits_for_its_target_ends_with_the_leadership() {
+    let mut cluster = Cluster::start(3, |_| {}).await;
+    let leader = cluster.leader().await;
+    cluster.nodes.rotate_left(leader);
+    let [stopped, successor] = [2, 1].map(|index| cluster.nodes[index].member.id());
+    cluster.nodes[2].member.stop().await;
+    cluster.nodes[0].put(put("a", "v")).await.unwrap();
+    let move_to = async |target_id| {
+        let to = MoveLeaderRequest { target_id };
+        cluster.nodes[0].call::<MoveLeaderResponse>("/etcdserverpb.Maintenance/MoveLeader", &to).await
+    };
+    let later = async {
+        tokio::time::sleep(Duration::from_millis(300)).await;
+        move_to(successor).await.unwrap();
+    };
+    let (waiting, ()) = tokio::join!(tokio::time::timeout(Duration::from_secs(20), move_to(stopped)), later);
+    assert_eq!(refusal(waiting.unwrap()), error(Error::NotLeader));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_leader_is_updated_within_a_short_deadline_although_two_followers_hang() {
+    let (mut cluster, disks) = Cluster::simulated(5, |config| {
+        (config.unsafe_no_fsync, config.election_timeout) = (false, Duration::from_secs(8));
+    })
+    .await;
+    let (leader, unserved) = (cluster.leader().await, port());
+    cluster.agree().await;
+    // These two have the whole log, but hang when they stand for election.
+    for hanging in [1, 2] {
+        disks[(leader + hanging) % 5].slow_down(Duration::from_secs(6));
+    }
+    cluster.nodes.rotate_left(leader);
+    let update = MemberUpdateRequest { id: cluster.nodes[0].member.id(), peer_ur_ls: vec![unserved.url.clone()] };
+    let updated =
+        cluster.nodes[0].call_with("/etcdserverpb.Cluster/MemberUpdate", metadata("grpc-timeout", b"6S"), &update);
+    let updated: Result<MemberUpdateResponse, _> = updated.await;
+    disks.iter().for_each(|disk| disk.slow_down(Duration::ZERO));
+    updated.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_refused_update_of_the_leader_does_not_replace_it() {
+    let cluster = Cluster::start(3, |_| {}).await;
+    let leader = cluster.leader().await;
+    let taken = cluster.urls[(leader + 1) % 3].clone();
+    let update = MemberUpdateRequest { id: cluster.nodes[leader].member.id(), peer_ur_ls: vec![taken] };
+    let updated = cluster.nodes[leader].call::<MemberUpdateResponse>("/etcdserverpb.Cluster/MemberUpdate", &update);
+    assert_eq!(refusal(updated.await), error(Error::PeerUrlExist));
+    assert_eq!(cluster.leader().await, leader);
 }
 
 #[tokio::test(flavor = "multi_thread")]

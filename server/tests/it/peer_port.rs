@@ -1,15 +1,21 @@
 //! Requests to a member's peer port that no member of its cluster would send.
 
+use std::time::Duration;
+
 use bytes::{BufMut as _, Bytes, BytesMut};
 use forebay_proto::{
-    etcdserverpb::{InternalRaftRequest, RequestHeader},
+    etcdserverpb::{InternalRaftRequest, MemberAddRequest, MemberAddResponse, RequestHeader},
     raftpb,
 };
 use http::{HeaderMap, Method, Request, StatusCode, Uri};
 use http_body_util::{BodyExt as _, Full};
 use hyper_util::rt::TokioIo;
 use prost::Message as _;
-use tokio::{io::AsyncWriteExt as _, net::TcpStream};
+use tokio::{
+    io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader},
+    net::{TcpListener, TcpStream},
+    time::timeout,
+};
 
 use crate::{
     cluster::Cluster,
@@ -91,6 +97,59 @@ async fn only_the_snapshot_of_a_later_leader_ends_a_transfer_that_hangs() {
         let (_, text) = peer_request(url, Method::POST, "/raft/snapshot", &fine, body(term)).await;
         assert!(text.contains(reason), "term {term}: {text}");
     }
+}
+
+/// Answers one request to a peer that has no streams, and that knows `removed` as removed. Returns a posted message.
+async fn answer_as_peer(stream: TcpStream, removed: u64) -> Option<raftpb::Message> {
+    let (mut stream, mut head) = (BufReader::new(stream), String::new());
+    while !head.ends_with("\r\n\r\n") {
+        stream.read_line(&mut head).await.ok().filter(|len| *len > 0)?;
+    }
+    let len = head.strip_prefix("POST /raft ")?.lines().find_map(|line| line.strip_prefix("content-length: "))?;
+    let mut body = vec![0; len.parse().unwrap()];
+    stream.read_exact(&mut body).await.ok()?;
+    let message = raftpb::Message::decode(&body[..]).unwrap();
+    let (status, text) = match message.from() == removed {
+        true => ("403 Forbidden", "cannot process message from removed member"),
+        false => ("204 No Content", ""),
+    };
+    let response = format!("HTTP/1.1 {status}\r\nconnection: close\r\ncontent-length: {}\r\n\r\n{text}", text.len());
+    stream.write_all(response.as_bytes()).await.ok()?;
+    Some(message)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_follower_keeps_running_if_the_sender_of_a_request_that_it_passes_on_was_removed() {
+    const REMOVED: u64 = 77;
+    let cluster = Cluster::start(1, |config| config.election_timeout = Duration::from_secs(10)).await;
+    let (node, listener) = (&cluster.nodes[0], TcpListener::bind("127.0.0.1:0").await.unwrap());
+    let peer_ur_ls = vec![format!("http://{}", listener.local_addr().unwrap())];
+    let add = MemberAddRequest { peer_ur_ls, is_learner: false };
+    let added: MemberAddResponse = node.call("/etcdserverpb.Cluster/MemberAdd", &add).await.unwrap();
+    let message = |kind: raftpb::MessageType, from| raftpb::Message {
+        r#type: Some(kind as i32),
+        to: Some(node.member.id()),
+        from: Some(from),
+        ..Default::default()
+    };
+    let entry = raftpb::Entry { data: Some(Bytes::from_static(b"12345678")), ..Default::default() };
+    for message in [
+        raftpb::Message { term: Some(100), ..message(raftpb::MessageType::MsgHeartbeat, added.member.unwrap().id) },
+        raftpb::Message { entries: vec![entry], ..message(raftpb::MessageType::MsgReadIndex, REMOVED) },
+    ] {
+        let (fine, body) = (headers(node.member.cluster_id(), &[]), message.encode_to_vec().into());
+        assert_eq!(peer_request(&cluster.urls[0], Method::POST, "/raft", &fine, body).await.0, 204);
+    }
+    let refused = async {
+        loop {
+            let posted = answer_as_peer(listener.accept().await.unwrap().0, REMOVED).await;
+            if posted.is_some_and(|message| message.from() == REMOVED) {
+                return;
+            }
+        }
+    };
+    timeout(Duration::from_secs(20), refused).await.unwrap();
+    timeout(Duration::from_secs(1), node.member.ended()).await.unwrap_err();
 }
 
 #[tokio::test(flavor = "multi_thread")]
