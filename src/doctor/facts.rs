@@ -181,7 +181,8 @@ pub(super) struct Member {
     pub(super) id: u64,
     pub(super) name: String,
     pub(super) is_learner: bool,
-    /// The host for other members.
+    /// The first URL for other members, and its host.
+    pub(super) peer_url: String,
     pub(super) host: String,
 }
 
@@ -408,6 +409,7 @@ fn alarms(status: &Value) -> Vec<Alarm> {
 fn member(value: &Value) -> Member {
     let url = value["peerURLs"][0].as_str().unwrap_or_default();
     Member {
+        peer_url: url.to_owned(),
         host: host(url).to_owned(),
         id: number(&value["ID"]),
         name: value["name"].as_str().unwrap_or_default().to_owned(),

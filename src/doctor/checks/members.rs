@@ -135,7 +135,7 @@ pub(super) fn members(facts: &Facts) -> Vec<Finding> {
         Some(warn("grpc", evidence, facts.access.ctl(url, "endpoint health")))
     }));
     findings.extend(leader(facts));
-    findings.extend(quorum(facts));
+    findings.extend(unstarted_second_voter(facts).or_else(|| quorum(facts)));
     findings.extend(divergence(facts));
     findings
 }
@@ -187,6 +187,19 @@ fn leader(facts: &Facts) -> Option<Finding> {
         }
         None => pass("leader", format!("all follow {leader:x} in term {term}")),
     })
+}
+
+/// Finds a single member that has lost its majority through `member add`. It can then neither list nor remove members.
+fn unstarted_second_voter(facts: &Facts) -> Option<Finding> {
+    let (endpoint, _) = statuses(facts).find(|(_, status)| status.leader == Some(0))?;
+    let voters: Vec<_> = endpoint.members.iter().filter(|member| !member.is_learner).collect();
+    let added = voters.iter().find(|member| member.name.is_empty()).filter(|_| voters.len() == 2)?;
+    let evidence = format!(
+        "member {:x} was added and never started, so there is no majority; start it at {}, or undo the addition: \
+         restart the first member once with --force-new-cluster, which loses no write",
+        added.id, added.peer_url
+    );
+    Some(fail("members", evidence, on_host(&added.host, SERVICES)))
 }
 
 /// Checks which members are down, and how many more may fail.
@@ -243,7 +256,7 @@ fn quorum(facts: &Facts) -> Option<Finding> {
     Some(if let Some(other) = lists.iter().find(|other| other.members != list.members) {
         fail("members", format!("{} and {} list different members", list.url, other.url), next)
     } else if let Some(member) = unstarted {
-        warn("members", format!("member {:x} was added and never started", member.id), next)
+        warn("members", format!("member {:x} at {} was added and never started", member.id, member.peer_url), next)
     } else if let Some(learner) = unreached_members(facts).into_iter().find(|member| member.is_learner) {
         let evidence =
             format!("the learner {} is down; it cannot be promoted, and may keep another from joining", learner.name);

@@ -451,6 +451,21 @@ fn disagreeing_members_an_even_count_and_unstarted_members_are_found() {
 }
 
 #[test]
+fn only_a_single_member_that_waits_for_an_added_one_is_told_to_force_a_new_cluster() {
+    let is_told = |voters, is_started| {
+        let found = found("members", |facts| {
+            status(facts).leader = Some(0);
+            for endpoint in &mut facts.endpoints {
+                endpoint.members.truncate(voters);
+                endpoint.members[0].name.retain(|_| is_started);
+            }
+        });
+        found.verdict == CheckStatus::Fail && found.evidence.contains("--force-new-cluster")
+    };
+    assert_eq!([is_told(2, false), is_told(2, true), is_told(3, false)], [true, false, false]);
+}
+
+#[test]
 fn space_that_runs_out_is_found() {
     let alarm = |name: &str| {
         let name = name.to_owned();
