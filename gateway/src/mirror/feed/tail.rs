@@ -350,13 +350,13 @@ impl WatchTail<'_> {
     /// the same transaction would hide that.
     ///
     /// `is_replay` is true from the creation of a watcher in the past until it has reached the present. Each batch of
-    /// events may begin at a new compaction. The creation is checked too, because there may be no other events.
+    /// events may begin at a new compaction. The creation is checked too, because there may be no other events. A
+    /// watcher that falls behind later gets a replay as well, whose first event is older than its header.
     async fn check_replay(&self, response: &WatchResponse, is_replay: &mut bool) -> Result<(), StreamEnd> {
         let (caller, identity, revision) = (&self.state.caller, self.gateway_user.identity(), self.mirror.revision());
-        if response.created {
-            *is_replay = self.ranges.is_all()
-                && response.header.is_some_and(|header| header.revision > revision)
-                && !caller.upstream().version().is_some_and(sends_every_delete);
+        let begins_at = if response.created { Some(revision) } else { response.events.first().map(mod_revision) };
+        if begins_at.zip(response.header).is_some_and(|(begins_at, header)| begins_at < header.revision) {
+            *is_replay = self.ranges.is_all() && !caller.upstream().version().is_some_and(sends_every_delete);
         }
         if !*is_replay || response.canceled {
             return Ok(());

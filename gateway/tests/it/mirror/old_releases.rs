@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use pb::request_op::Request::{RequestDeleteRange, RequestPut};
 use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::{TcpListener, TcpStream},
     task::JoinSet,
 };
@@ -59,6 +60,53 @@ async fn a_delete_that_etcd_omits_after_a_compaction_ends_watchers_and_is_never_
         setup.serving().await;
         assert_eq!(setup.get("k").await.count, 0, "etcd {release}");
     }
+}
+
+async fn has_slow_watcher(url: &str) -> bool {
+    let (mut stream, mut page) = (TcpStream::connect(url.trim_start_matches("http://")).await.unwrap(), String::new());
+    stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").await.unwrap();
+    stream.read_to_string(&mut page).await.unwrap();
+    page.contains("\netcd_debugging_mvcc_slow_watcher_total 1")
+}
+
+#[tokio::test]
+async fn a_delete_that_etcd_omits_from_an_open_watch_that_fell_behind_is_never_read() {
+    let Some(etcd) = Etcd::start("3.5").await else { return };
+    let config = Config { mirror: Some(MirrorConfig::default()), endpoint_sync: None, ..Config::default() };
+    let setup = Setup::in_front_of(&etcd.url, config).await;
+    let mut stream = setup.watch(None).await;
+    stream.create(on_key("k")).await;
+    setup.put("k", "v").await;
+    stream.events(1).await;
+
+    let url = etcd.url.clone();
+    let write_until_behind = async move {
+        let direct = connect(&url).await.unwrap();
+        let send = async |method: &str, message| {
+            let answer = call(&direct, request(&format!("/etcdserverpb.KV/{method}"), message)).await;
+            assert_eq!(answer.status().0, 0);
+        };
+        let put = |bytes| pb::PutRequest { key: "other".into(), value: vec![0; bytes].into(), ..Default::default() };
+        let mut revision = 2;
+        // Large values fill the windows, and small ones the queues in etcd.
+        while !has_slow_watcher(&url).await {
+            send("Put", put(if revision < 50 { 500_000 } else { 1 }).encode_to_vec()).await;
+            revision += 1;
+            assert!(revision < 5000, "the watcher does not fall behind");
+        }
+        let delete = RequestDeleteRange(pb::DeleteRangeRequest { key: "k".into(), ..Default::default() });
+        let success = [delete, RequestPut(put(1))].map(|change| pb::RequestOp { request: Some(change) }).into();
+        send("Txn", pb::TxnRequest { success, ..Default::default() }.encode_to_vec()).await;
+        send("Put", put(1).encode_to_vec()).await;
+        send("Compact", pb::CompactionRequest { revision: revision + 1, physical: true }.encode_to_vec()).await;
+    };
+    // The gateway runs on this thread, so it reads nothing meanwhile.
+    std::thread::spawn(|| tokio::runtime::Runtime::new().unwrap().block_on(write_until_behind)).join().unwrap();
+
+    assert!(stream.next().await.compact_revision > 0);
+    assert_eq!(setup.metric("forebay_mirror_rebuilds_total", "compacted"), 1.0, "the audit would come too late");
+    setup.serving().await;
+    assert_eq!(setup.get("k").await.count, 0);
 }
 
 #[tokio::test]
