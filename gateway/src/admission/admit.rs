@@ -225,7 +225,7 @@ impl<S: Handler> AdmitLayer<S> {
         }
         let mut summary = message.as_ref().and_then(|message| scan(rpc, message));
         match (&mut summary, &message) {
-            (Some(summary), _) => shared.lock_leases.observe(summary),
+            (Some(summary), _) => shared.lock_leases.observe(&client, summary),
             (None, Some(message)) => refuse_unreadable(message)?,
             (None, None) => {}
         }

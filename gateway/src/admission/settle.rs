@@ -276,6 +276,9 @@ impl<S: Deref<Target = AdmissionState>> Drop for AdmittedCall<S> {
             stream: self.stream,
         };
         shared.reporter.report_call(admitted, &request, end);
+        if let Some(summary) = admitted.summary.as_ref().filter(|_| request.elects && self.code == Code::Ok) {
+            shared.lock_leases.accepted(&admitted.client, summary);
+        }
         if self.code == Code::Ok
             && admitted.reveals_sizes()
             && !(request.has_only_single_keys()

@@ -156,8 +156,8 @@ impl Line {
             return Ok(None);
         }
         let mut summary = message.as_ref().and_then(|message| scan(rpc, message)).unwrap_or_default();
-        // Only the gateway knew the leases of locks, so only its rule tells the delete that releases one.
-        summary.releases |= self.rule == builtin::ELECTIONS;
+        // Only the gateway knew the leases of locks, so only its rule tells the reads and deletes that belong to one.
+        summary.follows_lock |= self.rule == builtin::ELECTIONS;
         let RequestSummary { puts, range, .. } = &summary;
         let request = attributes(&client, rpc, Some(&summary));
         let (bytes, writes) = (request.bytes, u64::from(request.writes));

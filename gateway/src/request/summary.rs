@@ -12,7 +12,10 @@ use std::ops::RangeInclusive;
 use bytes::Bytes;
 use forebay_edge::grpc;
 use forebay_policies::{Rpc, WatchCounts};
-use forebay_proto::KeyRange;
+use forebay_proto::{
+    KeyRange,
+    etcdserverpb::range_request::{SortOrder, SortTarget},
+};
 use parking_lot::Mutex;
 use smallvec::{SmallVec, smallvec};
 use tonic::Status;
@@ -38,8 +41,8 @@ pub(crate) struct RequestSummary {
     pub(crate) puts: SmallVec<[PutSummary; 1]>,
     /// The lease that the request attaches to a key, or 0.
     pub(crate) lease: i64,
-    /// True if the request is known to release a lock or a leadership.
-    pub(crate) releases: bool,
+    /// True if the request is known to wait for a lock or a leadership, or to release it.
+    pub(crate) follows_lock: bool,
     /// Details of a Range or RangeStream request.
     pub(crate) range: Option<RangeSummary>,
     /// User name of an Authenticate request.
@@ -68,6 +71,8 @@ pub(crate) struct RangeSummary {
     pub(crate) plain: bool,
     /// etcd reads every object in the range to sort or filter them, whatever the limit is.
     pub(crate) is_scanned: bool,
+    /// The range asks for the newest key up to a create revision, as a client does that waits for a lock.
+    pub(crate) seeks_predecessor: bool,
 }
 
 impl RangeSummary {
@@ -106,14 +111,14 @@ impl RequestSummary {
             + self.puts.capacity() * size_of::<PutSummary>()
     }
 
-    /// Returns whether a small request takes or releases a lock or a leadership. Their keys end with a lease ID.
+    /// Returns whether a small request takes, awaits or releases a lock or a leadership. Their keys end with a lease ID.
     pub(crate) fn elects(&self) -> bool {
         if self.ops > ELECTION_OPS_MAX || self.txn_ranges.len() > ELECTION_RANGES_MAX || self.bytes > ELECTION_BYTES_MAX
         {
             return false;
         }
         if self.lease == 0 || self.puts.is_empty() {
-            return self.releases;
+            return self.follows_lock;
         }
         // Locks are exempt from the policy's rules, so no list or delete may come along.
         if self.has_list || (self.writes[0] + self.writes[1]) as usize > self.puts.len() {
@@ -123,9 +128,9 @@ impl RequestSummary {
         self.puts.iter().all(|put| self.keys[put.key].start().ends_with(suffix.as_bytes()))
     }
 
-    /// If the request deletes one key and names no other, returns the number in hex with which that key ends.
-    pub(crate) fn lease_in_deleted_key(&self) -> Option<i64> {
-        let first = self.keys.first().filter(|_| self.puts.is_empty() && self.writes_max() == 1)?;
+    /// If the request names only one key and does not put it, returns the number in hex with which that key ends.
+    pub(crate) fn lease_in_key(&self) -> Option<i64> {
+        let first = self.keys.first().filter(|_| self.puts.is_empty())?;
         let KeyRange::Key(key) = first else { return None };
         let digits = key.rsplit(|byte| *byte == b'/').next().filter(|_| self.keys.iter().all(|keys| keys == first))?;
         i64::from_str_radix(str::from_utf8(digits).ok()?, 16).ok()
@@ -182,7 +187,7 @@ pub(crate) fn scan(rpc: Rpc, message: &Bytes) -> Option<RequestSummary> {
             summary.lease = lease;
             summary.write(KeyRange::Key(name), Branch::Success);
         }
-        Rpc::Unlock | Rpc::Resign => summary.releases = true,
+        Rpc::Unlock | Rpc::Resign => summary.follows_lock = true,
         Rpc::Authenticate => {
             fields(message, |tag, value| {
                 if let (1, FieldValue::Bytes(bytes)) = (tag, value) {
@@ -246,7 +251,7 @@ fn oneof(message: &[u8], tags: RangeInclusive<u32>) -> Option<Option<(u32, &[u8]
 fn scan_range(message: &Bytes, range: &[u8]) -> Option<(KeyRange, RangeSummary)> {
     let (mut key, mut end) = (Bytes::new(), Bytes::new());
     let mut summary = RangeSummary::default();
-    let (mut order, mut target, mut filters) = (0, 0, 0);
+    let (mut order, mut target, mut filters, mut max_create) = (0, 0, 0, 0);
     fields(range, |tag, value| {
         match (tag, value) {
             (1, FieldValue::Bytes(bytes)) => key = message.slice_ref(bytes),
@@ -258,11 +263,15 @@ fn scan_range(message: &Bytes, range: &[u8]) -> Option<(KeyRange, RangeSummary)>
             (7, FieldValue::Varint(number)) => summary.serializable = number != 0,
             (8, FieldValue::Varint(number)) => summary.keys_only = number != 0,
             (9, FieldValue::Varint(number)) => summary.count_only = number != 0,
-            (10..=13, FieldValue::Varint(number)) => filters |= number,
+            (10..=12, FieldValue::Varint(number)) => filters |= number,
+            (13, FieldValue::Varint(number)) => max_create = number,
             _ => {}
         }
         Some(())
     })?;
+    filters |= max_create;
+    summary.seeks_predecessor =
+        (summary.limit, order, target) == (1, SortOrder::Descend as u64, SortTarget::Create as u64) && max_create != 0;
     // If a request names a sort target but no order, etcd sorts ascending. Sorted by key, this is the order of the
     // store.
     summary.plain = order == 0 && target == 0 && filters == 0;

@@ -18,6 +18,7 @@ use forebay_proto::{
     KeyRange,
     etcdserverpb::{
         PutRequest, PutResponse, RangeRequest, RangeResponse, ResponseHeader, WatchRequest, WatchResponse,
+        range_request::{SortOrder, SortTarget},
         watch_request::RequestUnion,
     },
     methods::{AUTHENTICATE, RANGE, STATUS, WATCH},
@@ -132,6 +133,9 @@ impl Store {
                 Ok(asked) => grpc::reply_message(&self.range(&asked)),
                 Err(error) => grpc::refuse(tonic::Status::internal(format!("unmarshalling: {error}"))),
             },
+            PUT if PutRequest::decode(message).is_ok_and(|put| put.key.starts_with(b"/denied/")) => {
+                grpc::refuse(tonic::Status::from(forebay_proto::Error::PermissionDenied))
+            }
             _ => grpc::reply_message(&PutResponse { header: Some(header()), prev_kv: None }),
         }
     }
@@ -265,6 +269,41 @@ async fn only_the_client_over_its_rate_is_refused() {
     time::sleep(Duration::from_secs(1)).await;
     assert_eq!(setup.call(from("10.0.0.1", get("a"))).await.status().0, 0);
     assert_eq!(setup.metric("forebay_admission_refused_total"), 1.0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_client_over_its_rate_can_wait_for_a_lock_whose_key_it_has_put() {
+    let setup = Setup::new(Store::default(), policy(FIVE_A_SECOND));
+    let code = async |client, request| setup.call(from(client, request)).await.status().0;
+    for client in ["10.0.0.1", "10.0.0.2"] {
+        while code(client, get("a")).await == 0 {}
+    }
+    for key in ["/lock/694d", "/denied/694d"] {
+        let put = PutRequest { key: key.into(), lease: 0x694d, ..Default::default() };
+        code("10.0.0.1", request(PUT, put.encode_to_vec())).await;
+    }
+    // This is the request of Go's package `concurrency`.
+    let search = |prefix: &'static str| RangeRequest {
+        key: prefix.into(),
+        range_end: forebay_proto::prefix_end(prefix.as_bytes()),
+        limit: 1,
+        sort_order: SortOrder::Descend.into(),
+        sort_target: SortTarget::Create.into(),
+        max_create_revision: 6,
+        ..Default::default()
+    };
+    let range = |range: RangeRequest| request(RANGE, range.encode_to_vec());
+    assert_eq!([code("10.0.0.1", range(search("/lock/"))).await, code("10.0.0.1", get("/lock/694d")).await], [0, 0]);
+    for (what, client, request) in [
+        ("another client", "10.0.0.2", range(search("/lock/"))),
+        ("a refused put", "10.0.0.1", range(search("/denied/"))),
+        ("a list", "10.0.0.1", range(RangeRequest { limit: 0, ..search("/lock/") })),
+        ("a wider range", "10.0.0.1", range(RangeRequest { range_end: "/z".into(), ..search("/lock/") })),
+        ("another lease", "10.0.0.1", get("/lock/1")),
+        ("another prefix", "10.0.0.1", get("/jobs/694d")),
+    ] {
+        assert_eq!(code(client, request).await, EXHAUSTED, "{what}");
+    }
 }
 
 #[tokio::test(start_paused = true)]
