@@ -1,9 +1,13 @@
 //! Remembers the locks that clients take, to recognize the reads that wait for them and the deletes that release them.
 //!
 //! If a limit refused such a request, the session would keep the key, and no other client would get the lock. The form
-//! of the key is not enough to tell, because other keys end with numbers too.
+//! of the key is not enough to tell, because other keys end with numbers too. But a client may take a lock through one
+//! gateway and release it through another, so a delete also counts if its number looks like a lease of a member.
 
-use std::hash::{BuildHasher as _, RandomState};
+use std::{
+    hash::{BuildHasher as _, RandomState},
+    time::{Duration, SystemTime, UNIX_EPOCH},
+};
 
 use forebay_policies::Client;
 use forebay_proto::{KeyRange, prefix_end};
@@ -12,6 +16,11 @@ use moka::{policy::EvictionPolicy, sync::Cache};
 use crate::request::summary::RequestSummary;
 
 const LEASES_MAX: u64 = 100_000;
+/// The longest time since the start of a member whose lease IDs are recognized. With two years, 3 % of all random
+/// numbers of 64 bits are mistaken for such IDs.
+const UPTIME_MAX: Duration = Duration::from_hours(2 * 365 * 24);
+/// How far a member's clock may be ahead of the gateway's.
+const CLOCK_SKEW_MAX: Duration = Duration::from_hours(24);
 
 pub(super) struct LockLeases {
     leases: Cache<i64, ()>,
@@ -34,11 +43,14 @@ impl LockLeases {
         if summary.lease != 0 && summary.elects() {
             return self.leases.insert(summary.lease, ());
         }
-        let has_lock_key = || summary.lease_in_key().is_some_and(|lease| self.leases.get(&lease).is_some());
+        let is_known = |lease| self.leases.get(&lease).is_some();
+        let is_likely = |lease| is_known(lease) || looks_generated(lease, SystemTime::now());
         let waits_under = |prefix| self.prefixes.get(&self.hasher.hash_one((client, prefix))).is_some();
         summary.follows_lock |= match (summary.range, &summary.keys[..]) {
-            (None, _) => summary.writes_max() == 1 && has_lock_key(),
-            (Some(_), [KeyRange::Key(key)]) => has_lock_key() && waits_under(lock_prefix(key)),
+            (None, _) => summary.writes_max() == 1 && summary.lease_in_key().is_some_and(is_likely),
+            (Some(_), [KeyRange::Key(key)]) => {
+                summary.lease_in_key().is_some_and(is_known) && waits_under(lock_prefix(key))
+            }
             (Some(range), [keys]) if range.seeks_predecessor => {
                 let prefix = keys.start();
                 *keys == KeyRange::new(prefix.to_vec().into(), prefix_end(prefix)) && waits_under(prefix)
@@ -56,6 +68,15 @@ impl LockLeases {
     }
 }
 
+/// Returns true if a member may have chosen this lease ID. Bits 8 to 47 of such an ID are the low bits of a time in
+/// milliseconds, which lies between the member's start and now. An ID without letters may be a decimal number instead.
+fn looks_generated(lease: i64, now: SystemTime) -> bool {
+    const TIME_MASK: u128 = (1 << 40) - 1;
+    let latest = (now + CLOCK_SKEW_MAX).duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
+    let age = latest.wrapping_sub(u128::from(lease.cast_unsigned() >> 8)) & TIME_MASK;
+    age <= UPTIME_MAX.as_millis() && (0..16).any(|digit| (lease >> (4 * digit)) & 0xf > 9)
+}
+
 /// Returns a lock's key without the lease's ID.
 fn lock_prefix(key: &[u8]) -> &[u8] {
     &key[..key.iter().rposition(|byte| *byte == b'/').map_or(0, |slash| slash + 1)]
@@ -71,15 +92,15 @@ mod tests {
     use crate::request::summary::scan;
 
     #[test]
-    fn only_the_key_of_a_lock_that_was_taken_is_released() {
+    fn only_the_key_of_a_lock_is_released() {
         let leases = LockLeases::new();
         let elects = |rpc, message: Vec<u8>| {
             let mut summary = scan(rpc, &message.into()).expect("a valid message");
             leases.observe(&Client::default(), &mut summary);
             summary.elects()
         };
-        let releases = |key: &'static str, range_end: &'static str| {
-            let delete = DeleteRangeRequest { key: key.into(), range_end: range_end.into(), prev_kv: false };
+        let releases = |key: &str, range_end: &'static str| {
+            let delete = DeleteRangeRequest { key: key.to_owned().into(), range_end: range_end.into(), prev_kv: false };
             elects(Rpc::DeleteRange, delete.encode_to_vec())
         };
         assert!(!releases("/lock/694d", ""));
@@ -89,5 +110,17 @@ mod tests {
         ));
         assert!(releases("/lock/694d", "") && elects(Rpc::Unlock, Vec::new()));
         assert!(!releases("/lock/694d", "z") && !releases("/jobs/1767000000123", ""));
+        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_millis();
+        let elsewhere = format!("/lock/694d{:010x}04", now % (1 << 40));
+        assert!(releases(&elsewhere, ""), "a lock that was taken through another gateway");
+    }
+
+    #[test]
+    fn a_generated_lease_id_is_recognized_by_its_time() {
+        let (id, start) = (0x694d_9b76_daa8_0004, UNIX_EPOCH + Duration::from_millis(0x19b_76da_a800));
+        let days = |days: u64| Duration::from_hours(24 * days);
+        let nows = [start - days(2), start - days(1), start, start + days(700), start + days(800)];
+        assert_eq!(nows.map(|now| looks_generated(id, now)), [false, true, true, true, false]);
+        assert!(!looks_generated(0x6940_9976_0008_0004, start) && !looks_generated(0xab, start));
     }
 }
