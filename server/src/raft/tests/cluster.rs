@@ -271,6 +271,18 @@ fn a_forwarded_proposal_waits_for_the_end_of_a_transfer() {
 }
 
 #[test]
+fn a_transfer_to_the_leader_itself_ends_a_pending_one() {
+    let mut cluster = Cluster::new(&[1, 2, 3], 8);
+    let leader = cluster.elect();
+    let (node, next) = (&mut cluster.member(leader).node, leader % 3 + 1);
+    let accepts = [next, leader].map(|to| {
+        node.transfer_leader(to);
+        node.propose_conf_change(&change(ConfChangeType::ConfChangeUpdateNode, leader)).is_ok()
+    });
+    assert_eq!(accepts, [false, true]);
+}
+
+#[test]
 fn a_learner_catches_up_by_a_snapshot_is_promoted_and_removed() {
     let mut cluster = Cluster::new(&[1], 9);
     cluster.member(1).node.campaign();
