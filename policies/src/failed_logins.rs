@@ -37,6 +37,8 @@ const OF_USER: u32 = 1;
 const OF_ADDRESS: u32 = 5;
 /// The burst, as a number of seconds at the rate.
 const BURST_SECONDS: u32 = 10;
+/// After this time, a wrong password counts as new again, because it may have become the right one.
+const REPEATED_WITHIN: Duration = Duration::from_secs(60);
 
 type FailureLimiter = RateLimiter<NotKeyed, InMemoryState, FakeRelativeClock, StateInformationMiddleware>;
 
@@ -76,8 +78,11 @@ impl FailedLoginLimiter {
 
     /// The time until a login of this user from this address is allowed; zero if it is allowed now.
     pub fn wait(&self, now: Instant, address: IpAddr, user: &[u8], password: &[u8]) -> Duration {
-        let counters = self.counters(address, user, password);
-        let known = counters.into_iter().filter_map(|(key, _)| self.failures.get(&key));
+        let [of_password, of_user, guesses, repetitions] = self.counters(address, user, password);
+        // Every login waits for new guesses. Otherwise a password that has failed once could be guessed at any speed.
+        let counters = [of_password, of_user, guesses].into_iter();
+        let counters = counters.chain(self.has_failed_recently(now, of_password).then_some(repetitions));
+        let known = counters.filter_map(|(key, _)| self.failures.get(&key));
         known.map(|(_, allowed)| allowed.saturating_duration_since(now)).max().unwrap_or_default()
     }
 
@@ -86,7 +91,12 @@ impl FailedLoginLimiter {
     pub fn failed(&mut self, now: Instant, address: IpAddr, user: &[u8], password: &[u8]) {
         self.clock.0.advance(now.saturating_duration_since(self.clock.1));
         self.clock.1 = self.clock.1.max(now);
-        for (key, rate) in self.counters(address, user, password) {
+        let [of_password, of_user, guesses, repetitions] = self.counters(address, user, password);
+        let counters = match self.has_failed_recently(now, of_password) {
+            true => &[of_password, repetitions][..],
+            false => &[of_password, of_user, guesses],
+        };
+        for &(key, rate) in counters {
             let burst = rate * BURST_SECONDS;
             let [rate, capacity] = [rate, 2 * burst].map(|count| NonZeroU32::new(count).unwrap_or(NonZeroU32::MIN));
             let quota = Quota::per_second(rate).allow_burst(capacity);
@@ -97,15 +107,19 @@ impl FailedLoginLimiter {
         }
     }
 
-    /// The keys under which a failure of this login counts, each with its failures per second.
-    fn counters(&self, address: IpAddr, user: &[u8], password: &[u8]) -> Vec<(u64, u32)> {
-        let counter = |scope, rate| (self.hasher.hash_one((host_address(address), scope)), rate * self.clients);
-        let of_password = counter(FailureScope::Password { user, password }, OF_USER);
-        if self.failures.contains_key(&of_password.0) {
-            vec![of_password, counter(FailureScope::Repetitions, OF_ADDRESS)]
-        } else {
-            vec![of_password, counter(FailureScope::User(user), OF_USER), counter(FailureScope::Guesses, OF_ADDRESS)]
-        }
+    /// The keys under which this login can count, each with its failures per second.
+    fn counters(&self, address: IpAddr, user: &[u8], password: &[u8]) -> [(u64, u32); 4] {
+        [
+            (FailureScope::Password { user, password }, OF_USER),
+            (FailureScope::User(user), OF_USER),
+            (FailureScope::Guesses, OF_ADDRESS),
+            (FailureScope::Repetitions, OF_ADDRESS),
+        ]
+        .map(|(scope, rate)| (self.hasher.hash_one((host_address(address), scope)), rate * self.clients))
+    }
+
+    fn has_failed_recently(&self, now: Instant, (key, _): (u64, u32)) -> bool {
+        self.failures.get(&key).is_some_and(|(_, allowed)| now < allowed + REPEATED_WITHIN)
     }
 }
 
@@ -176,6 +190,27 @@ mod tests {
             assert!(table.wait(now, HERE, &user, b"right").is_zero(), "attempt {attempt}");
         }
         assert!((360..=370).contains(&passed), "{passed}");
+    }
+
+    #[test]
+    fn a_password_that_has_failed_once_waits_like_the_guesses_around_it() {
+        let (now, mut table) = (start(), FailedLoginLimiter::new(RandomState::new(), start(), 1));
+        table.failed(now, HERE, b"root", b"not set yet");
+        (0..10).for_each(|n: u32| table.failed(now, HERE, b"root", &n.to_be_bytes()));
+        let [known, new] = [&b"not set yet"[..], b"new"].map(|password| table.wait(now, HERE, b"root", password));
+        assert!(known == new && !new.is_zero(), "{known:?}, {new:?}");
+    }
+
+    #[test]
+    fn a_password_that_failed_a_minute_ago_does_not_wait_behind_stale_ones() {
+        let mut table = FailedLoginLimiter::new(RandomState::new(), start(), 1);
+        table.failed(start(), HERE, b"root", b"not set yet");
+        let is_allowed = [30, 61].map(|seconds| {
+            let now = start() + Duration::from_secs(seconds);
+            (0..100).for_each(|n: u32| table.failed(now, HERE, &(n % 20).to_be_bytes(), b"stale"));
+            table.wait(now, HERE, b"root", b"not set yet").is_zero()
+        });
+        assert_eq!(is_allowed, [false, true]);
     }
 
     #[test]
