@@ -354,15 +354,20 @@ impl WatchTail<'_> {
     /// watcher that falls behind later gets a replay as well, whose first event is older than its header.
     async fn check_replay(&self, response: &WatchResponse, is_replay: &mut bool) -> Result<(), StreamEnd> {
         let (caller, identity, revision) = (&self.state.caller, self.gateway_user.identity(), self.mirror.revision());
-        let begins_at = if response.created { Some(revision) } else { response.events.first().map(mod_revision) };
-        if begins_at.zip(response.header).is_some_and(|(begins_at, header)| begins_at < header.revision) {
-            *is_replay = self.ranges.is_all() && !caller.upstream().version().is_some_and(sends_every_delete);
+        let may_omit_after = |first| {
+            response.header.is_some_and(|header| first < header.revision)
+                && self.ranges.is_all()
+                && !caller.upstream().version().is_some_and(sends_every_delete)
+        };
+        if response.created {
+            *is_replay = may_omit_after(revision);
         }
-        if !*is_replay || response.canceled {
+        let has_fallen_behind = !*is_replay && response.events.first().map(mod_revision).is_some_and(may_omit_after);
+        if !(*is_replay || has_fallen_behind) || response.canceled {
             return Ok(());
         }
         let last = response.events.last().map_or(0, mod_revision);
-        *is_replay = response.fragment || response.header.is_some_and(|header| last < header.revision);
+        *is_replay &= response.fragment || response.header.is_some_and(|header| last < header.revision);
         let key = first_key(&self.ranges);
         let read = RangeRequest { key: key.clone(), revision, count_only: true, ..Default::default() };
         match caller.unary::<RangeResponse>(RANGE, &read, identity, OPEN_MAX).await.map_err(FeedError::from) {
@@ -371,6 +376,8 @@ impl WatchTail<'_> {
                 Some(compacted) if compacted == revision + 1 => Err(FeedError::OmittedDelete.into()),
                 // The stream's next message reports this compaction.
                 Some(_) if response.created => Ok(()),
+                // It may also be a batch of a gateway, whose events are complete. The audit covers the rare other case.
+                Some(_) if has_fallen_behind => Ok(()),
                 // A later compaction may hide one at the next revision.
                 _ => Err(StreamEnd::Reopen("unreachable")),
             },
