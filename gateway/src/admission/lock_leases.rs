@@ -1,4 +1,4 @@
-//! Remembers the locks that clients take, to recognize the reads that wait for them and the deletes that release them.
+//! Remembers the locks that clients take, to recognize the searches that wait for them and the deletes that release them.
 //!
 //! If a limit refused such a request, the session would keep the key, and no other client would get the lock. The form
 //! of the key is not enough to tell, because other keys end with numbers too. But a client may take a lock through one
@@ -43,17 +43,13 @@ impl LockLeases {
         if summary.lease != 0 && summary.elects() {
             return self.leases.insert(summary.lease, ());
         }
-        let is_known = |lease| self.leases.get(&lease).is_some();
-        let is_likely = |lease| is_known(lease) || looks_generated(lease, SystemTime::now());
-        let waits_under = |prefix| self.prefixes.get(&self.hasher.hash_one((client, prefix))).is_some();
+        let is_likely = |lease| self.leases.get(&lease).is_some() || looks_generated(lease, SystemTime::now());
         summary.follows_lock |= match (summary.range, &summary.keys[..]) {
-            (None, _) => summary.writes_max() == 1 && summary.lease_in_key().is_some_and(is_likely),
-            (Some(_), [KeyRange::Key(key)]) => {
-                summary.lease_in_key().is_some_and(is_known) && waits_under(lock_prefix(key))
-            }
+            (None, _) => summary.lease_in_deleted_key().is_some_and(is_likely),
             (Some(range), [keys]) if range.seeks_predecessor => {
                 let prefix = keys.start();
-                *keys == KeyRange::new(prefix.to_vec().into(), prefix_end(prefix)) && waits_under(prefix)
+                *keys == KeyRange::new(prefix.to_vec().into(), prefix_end(prefix))
+                    && self.prefixes.get(&self.hasher.hash_one((client, prefix))).is_some()
             }
             (Some(_), _) => false,
         };
@@ -69,12 +65,13 @@ impl LockLeases {
 }
 
 /// Returns true if a member may have chosen this lease ID. Bits 8 to 47 of such an ID are the low bits of a time in
-/// milliseconds, which lies between the member's start and now. An ID without letters may be a decimal number instead.
+/// milliseconds, which lies between the member's start and now. An ID without letters may be a decimal number instead,
+/// and one without higher bits a MAC address.
 fn looks_generated(lease: i64, now: SystemTime) -> bool {
     const TIME_MASK: u128 = (1 << 40) - 1;
     let latest = (now + CLOCK_SKEW_MAX).duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
     let age = latest.wrapping_sub(u128::from(lease.cast_unsigned() >> 8)) & TIME_MASK;
-    age <= UPTIME_MAX.as_millis() && (0..16).any(|digit| (lease >> (4 * digit)) & 0xf > 9)
+    age <= UPTIME_MAX.as_millis() && lease >> 48 != 0 && (0..16).any(|digit| (lease >> (4 * digit)) & 0xf > 9)
 }
 
 /// Returns a lock's key without the lease's ID.
@@ -121,6 +118,6 @@ mod tests {
         let days = |days: u64| Duration::from_hours(24 * days);
         let nows = [start - days(2), start - days(1), start, start + days(700), start + days(800)];
         assert_eq!(nows.map(|now| looks_generated(id, now)), [false, true, true, true, false]);
-        assert!(!looks_generated(0x6940_9976_0008_0004, start) && !looks_generated(0xab, start));
+        assert!(!looks_generated(0x6940_9976_0008_0004, start) && !looks_generated(0x9b76_daa8_0004, start));
     }
 }

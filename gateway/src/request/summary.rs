@@ -128,9 +128,9 @@ impl RequestSummary {
         self.puts.iter().all(|put| self.keys[put.key].start().ends_with(suffix.as_bytes()))
     }
 
-    /// If the request names only one key and does not put it, returns the number in hex with which that key ends.
-    pub(crate) fn lease_in_key(&self) -> Option<i64> {
-        let first = self.keys.first().filter(|_| self.puts.is_empty())?;
+    /// If the request deletes one key and names no other, returns the number in hex with which that key ends.
+    pub(crate) fn lease_in_deleted_key(&self) -> Option<i64> {
+        let first = self.keys.first().filter(|_| self.puts.is_empty() && self.writes_max() == 1)?;
         let KeyRange::Key(key) = first else { return None };
         let digits = key.rsplit(|byte| *byte == b'/').next().filter(|_| self.keys.iter().all(|keys| keys == first))?;
         i64::from_str_radix(str::from_utf8(digits).ok()?, 16).ok()
