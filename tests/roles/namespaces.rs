@@ -86,13 +86,19 @@ async fn a_jwt_from_elsewhere_has_its_user_and_a_forged_one_has_none() {
     for words in ["put key outside", "put team/key inside", "user add root:secret", "auth enable"] {
         ctl(words);
     }
-    std::fs::write(dir.join("policy.yaml"), POLICY).unwrap();
+    let rule = "{name: grants, matchingPrecedence: 1, mode: Enforce, match: {rpcs: [LeaseGrant]}, \
+                limits: {requests: 1/h, burst: 1}}";
+    std::fs::write(dir.join("policy.yaml"), format!("{POLICY}  flowRules: [{rule}]\n")).unwrap();
     let args = [&format!("--endpoints=127.0.0.1:{}", member.port), "--policy=policy.yaml", "--mirror=off"];
     let gateway = Role::start_plain(dir, "gateway", &args.map(str::to_owned));
     let read =
         async |token: &str| gateway.ask_with("/v3/kv/range", &[("Authorization", token)], r#"{"key":"a2V5"}"#).await;
 
     let token = log_in(&member).await;
+    for _ in 0..2 {
+        let answer = gateway.ask_with("/v3/lease/grant", &[("Authorization", &token)], r#"{"TTL":60}"#).await;
+        assert!(answer.contains(r#""TTL":"60""#), "root is exempt from the rule: {answer}");
+    }
     let answer = read(&token).await;
     assert!(answer.contains("aW5zaWRl"), "the value is `inside`: {answer}");
     let (unsigned, _) = token.rsplit_once('.').unwrap();

@@ -113,7 +113,9 @@ impl<S: Handler> AdmitLayer<S> {
         let (mut client, token) =
             shared.identities.identify(&mut call.request, &policy.identity_rules, shared.admin_token.as_ref());
         let mut began = call.arrived_at;
-        if let Some(token) = token.filter(|_| client.user.is_none() && !Namespace::is_shared(call.method.rpc)) {
+        // Neither a namespace nor a rule of the file applies to such calls, and they must not wait.
+        let needs_no_user = || Namespace::is_shared(call.method.rpc) && call.method.rpc.is_reserved();
+        if let Some(token) = token.filter(|_| client.user.is_none() && !needs_no_user()) {
             self.find_user(call, &policy, &mut client, token).boxed().await?;
             began = Instant::now();
         }
@@ -190,7 +192,7 @@ impl<S: Handler> AdmitLayer<S> {
                 self.admission.0.identities.remember(token, Arc::clone(client.user.insert(user.into())));
                 Ok(())
             }
-            _ if !policy.policy.namespace_depends_on_user(client) => Ok(()),
+            _ if Namespace::is_shared(call.method.rpc) || !policy.policy.namespace_depends_on_user(client) => Ok(()),
             Err(status) => Err(CallFailure::Refused(status)),
             // The upstream may know the token, and would serve its user outside the namespace. After this error,
             // clients log in again.
