@@ -194,9 +194,10 @@ fn unstarted_second_voter(facts: &Facts) -> Option<Finding> {
     let (endpoint, _) = statuses(facts).find(|(_, status)| status.leader == Some(0))?;
     let voters: Vec<_> = endpoint.members.iter().filter(|member| !member.is_learner).collect();
     let added = voters.iter().find(|member| member.name.is_empty()).filter(|_| voters.len() == 2)?;
+    let loss = if endpoint.members.len() > voters.len() { ", but removes the learners too" } else { "" };
     let evidence = format!(
         "member {:x} was added and never started, so there is no majority; start it at {}, or undo the addition: \
-         restart the first member once with --force-new-cluster, which loses no write",
+         restart the first member once with --force-new-cluster, which loses no write{loss}",
         added.id, added.peer_url
     );
     Some(fail("members", evidence, on_host(&added.host, SERVICES)))
