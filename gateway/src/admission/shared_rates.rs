@@ -4,7 +4,7 @@
 //! of the other gateways in the same txn. All gateways compute the same shares from the same numbers. A gateway that
 //! cannot reach the upstream keeps its share until the other gateways consider it gone. Then it uses an equal part.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, mem, time::Duration};
 
 use foldhash::HashMap;
 use forebay_policies::{Policy, RateDemand, Rule, Scope, Share, prefix, shares, units::Rate};
@@ -38,7 +38,7 @@ impl Admission {
     /// Divides the limits of cluster-wide rules with other gateways, for as long as the future is polled.
     pub(crate) async fn share_limits(&self, gateway_client: &GatewayClient, id: GatewayId) {
         let (mut rounds, mut gateways, mut reached) = (time::interval(EXCHANGE_INTERVAL), 1, Instant::now());
-        let mut is_denied = false;
+        let (mut is_denied, mut is_new) = (false, true);
         rounds.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             rounds.tick().await;
@@ -61,7 +61,9 @@ impl Admission {
             match exchanged {
                 Ok(Ok(all)) => {
                     (gateways, reached) = (all.len() as u64, Instant::now());
-                    self.take_shares(policy, |rule| share(&all, &id.to_string(), &rule.name));
+                    // A new gateway has not seen its demand yet, but clients send their part of the calls to it at once.
+                    let least = if mem::take(&mut is_new) { shares::alone(WHOLE, gateways) as u32 } else { 0 };
+                    self.take_shares(policy, |rule| Share(share(&all, &id.to_string(), &rule.name).0.max(least)));
                 }
                 _ if reached.elapsed() > TTL => {
                     let alone = Share(shares::alone(WHOLE, gateways) as u32);

@@ -47,6 +47,7 @@ mod operator_api;
 pub(crate) mod predictions;
 mod quotas;
 mod refusals;
+mod shared_rates;
 mod upstream_quotas;
 mod watches;
 
@@ -293,14 +294,13 @@ async fn a_client_over_its_rate_can_wait_for_a_lock_whose_key_it_has_put() {
         ..Default::default()
     };
     let range = |range: RangeRequest| request(RANGE, range.encode_to_vec());
-    assert_eq!([code("10.0.0.1", range(search("/lock/"))).await, code("10.0.0.1", get("/lock/694d")).await], [0, 0]);
+    assert_eq!(code("10.0.0.1", range(search("/lock/"))).await, 0);
     for (what, client, request) in [
         ("another client", "10.0.0.2", range(search("/lock/"))),
         ("a refused put", "10.0.0.1", range(search("/denied/"))),
         ("a list", "10.0.0.1", range(RangeRequest { limit: 0, ..search("/lock/") })),
         ("a wider range", "10.0.0.1", range(RangeRequest { range_end: "/z".into(), ..search("/lock/") })),
-        ("another lease", "10.0.0.1", get("/lock/1")),
-        ("another prefix", "10.0.0.1", get("/jobs/694d")),
+        ("a get, as of a registered service", "10.0.0.1", get("/lock/694d")),
     ] {
         assert_eq!(code(client, request).await, EXHAUSTED, "{what}");
     }
