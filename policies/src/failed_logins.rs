@@ -45,10 +45,8 @@ type FailureLimiter = RateLimiter<NotKeyed, InMemoryState, FakeRelativeClock, St
 /// The failed logins from one address that count together.
 #[derive(Hash)]
 enum FailureScope<'a> {
-    Password {
-        user: &'a [u8],
-        password: &'a [u8],
-    },
+    /// The attempts with one wrong password.
+    Password { user: &'a [u8], password: &'a [u8] },
     /// The new wrong passwords of a user.
     User(&'a [u8]),
     /// The new wrong passwords of all users.

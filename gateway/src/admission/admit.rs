@@ -113,7 +113,7 @@ impl<S: Handler> AdmitLayer<S> {
         let (mut client, token) =
             shared.identities.identify(&mut call.request, &policy.identity_rules, shared.admin_token.as_ref());
         let mut began = call.arrived_at;
-        // Neither a namespace nor a rule of the file applies to such calls, and they must not wait.
+        // Calls to which neither a namespace nor a rule of the file applies must not wait for their user.
         let needs_no_user = || Namespace::is_shared(call.method.rpc) && call.method.rpc.is_reserved();
         if let Some(token) = token.filter(|_| client.user.is_none() && !needs_no_user()) {
             self.find_user(call, &policy, &mut client, token).boxed().await?;

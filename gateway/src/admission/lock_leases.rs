@@ -1,4 +1,4 @@
-//! Remembers the locks that clients take, to recognize the searches that wait for them and the deletes that release them.
+//! Remembers the locks that clients take, to recognize the requests that wait for them or release them.
 //!
 //! If a limit refused such a request, the session would keep the key, and no other client would get the lock. The form
 //! of the key is not enough to tell, because other keys end with numbers too. But a client may take a lock through one

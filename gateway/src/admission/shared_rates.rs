@@ -61,7 +61,7 @@ impl Admission {
             match exchanged {
                 Ok(Ok(all)) => {
                     (gateways, reached) = (all.len() as u64, Instant::now());
-                    // A new gateway has not seen its demand yet, but clients send their part of the calls to it at once.
+                    // A new gateway has not seen its demand yet, but it gets its part of the calls at once.
                     let least = if mem::take(&mut is_new) { shares::alone(WHOLE, gateways) as u32 } else { 0 };
                     self.take_shares(policy, |rule| Share(share(&all, &id.to_string(), &rule.name).0.max(least)));
                 }

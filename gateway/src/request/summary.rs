@@ -111,7 +111,7 @@ impl RequestSummary {
             + self.puts.capacity() * size_of::<PutSummary>()
     }
 
-    /// Returns whether a small request takes, awaits or releases a lock or a leadership. Their keys end with a lease ID.
+    /// Returns whether a small request takes, awaits or releases a lock or leadership. Their keys end with a lease ID.
     pub(crate) fn elects(&self) -> bool {
         if self.ops > ELECTION_OPS_MAX || self.txn_ranges.len() > ELECTION_RANGES_MAX || self.bytes > ELECTION_BYTES_MAX
         {

@@ -5,9 +5,9 @@
 //! so writes through one gateway never exceed a budget. There is one exception: if a client gives up a write and the
 //! upstream carries it out more than a second later, the write is uncounted in between.
 //!
-//! Several gateways see each other's writes when these reach their mirrors, usually some milliseconds later. So a budget
-//! can be exceeded by the writes of other gateways that the mirror has not seen yet. Without a mirror, byte quotas are
-//! not enforced, and the log, a metric and the operator's API say so.
+//! Several gateways see each other's writes when these reach their mirrors, usually some milliseconds later. So a
+//! budget can be exceeded by the writes of other gateways that the mirror has not seen yet. Without a mirror, byte
+//! quotas are not enforced, and the log, a metric and the operator's API say so.
 
 use std::time::Duration;
 
