@@ -389,7 +389,9 @@ async fn h10_password_guessing_is_limited_without_affecting_other_clients() {
         1 => "nobody".to_owned(),
         _ => format!("name-{n}"),
     };
-    let flood = join_all((0..600).map(|n| log_in_from(&node, THERE, name(n), "guess")));
+    // Each password is new, because repeated ones have a limit of their own.
+    let guesses: Vec<String> = (0..600).map(|n| format!("guess-{n}")).collect();
+    let flood = join_all(guesses.iter().enumerate().map(|(n, guess)| log_in_from(&node, THERE, name(n), guess)));
     let beside = async {
         for n in 0..50 {
             node.call_with::<PutResponse>(PUT, alice.clone(), &put("a", &n.to_string())).await.unwrap();
