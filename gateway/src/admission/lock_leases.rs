@@ -9,8 +9,7 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-use forebay_policies::Client;
-use forebay_proto::{KeyRange, prefix_end};
+use forebay_policies::{Client, prefix};
 use moka::{policy::EvictionPolicy, sync::Cache};
 
 use crate::request::summary::RequestSummary;
@@ -47,9 +46,8 @@ impl LockLeases {
         summary.follows_lock |= match (summary.range, &summary.keys[..]) {
             (None, _) => summary.lease_in_deleted_key().is_some_and(is_likely),
             (Some(range), [keys]) if range.seeks_predecessor => {
-                let prefix = keys.start();
-                *keys == KeyRange::new(prefix.to_vec().into(), prefix_end(prefix))
-                    && self.prefixes.get(&self.hasher.hash_one((client, prefix))).is_some()
+                *keys == prefix::range(keys.start())
+                    && self.prefixes.get(&self.hasher.hash_one((client, keys.start()))).is_some()
             }
             (Some(_), _) => false,
         };
@@ -59,7 +57,7 @@ impl LockLeases {
     /// exempt its sorted reads of any prefix from the policy.
     pub(super) fn accepted(&self, client: &Client, summary: &RequestSummary) {
         for put in &summary.puts {
-            self.prefixes.insert(self.hasher.hash_one((client, lock_prefix(summary.keys[put.key].start()))), ());
+            self.prefixes.insert(self.hasher.hash_one((client, prefix::parent(summary.keys[put.key].start()))), ());
         }
     }
 }
@@ -72,11 +70,6 @@ fn looks_generated(lease: i64, now: SystemTime) -> bool {
     let latest = (now + CLOCK_SKEW_MAX).duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
     let age = latest.wrapping_sub(u128::from(lease.cast_unsigned() >> 8)) & TIME_MASK;
     age <= UPTIME_MAX.as_millis() && lease >> 48 != 0 && (0..16).any(|digit| (lease >> (4 * digit)) & 0xf > 9)
-}
-
-/// Returns a lock's key without the lease's ID.
-fn lock_prefix(key: &[u8]) -> &[u8] {
-    &key[..key.iter().rposition(|byte| *byte == b'/').map_or(0, |slash| slash + 1)]
 }
 
 #[cfg(test)]
