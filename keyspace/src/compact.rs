@@ -32,8 +32,9 @@ pub(crate) struct Compaction {
     revision: i64,
     /// The next change of the history to process.
     cursor: Revision,
-    /// Shared with the [`HashJob`], which needs the old versions. Nothing is removed while the job has its reference.
-    hash_guard: Arc<()>,
+    /// Shared with those who need the old versions: the [`HashJob`], and the ranges of earlier txns. Nothing is removed
+    /// while they have their references.
+    guard: Arc<()>,
 }
 
 /// The outcome of one compaction step.
@@ -41,8 +42,8 @@ pub(crate) struct Compaction {
 pub enum CompactStep {
     /// There is no compaction to work on.
     Idle,
-    /// The step cannot run yet, because the compaction is not published, or its [`HashJob`] has not run. Call again
-    /// afterwards.
+    /// The step cannot run yet, because the compaction is not published, or its [`HashJob`] or the ranges of an earlier
+    /// txn have not run. Call again afterwards.
     Waiting,
     /// These entries of bucket `key` were removed, in ascending order. The flag marks tombstones. Call again.
     Removed(Vec<(Revision, bool)>),
@@ -66,9 +67,9 @@ impl Keyspace {
         }
         let is_first = self.compactions.is_empty();
         let from = std::mem::replace(&mut self.compacted, revision);
-        let (cursor, hash_guard) = (Revision { main: from, sub: 0 }, Arc::new(()));
-        self.compactions.push_back(Compaction { from, revision, cursor, hash_guard: hash_guard.clone() });
-        Ok(is_first.then(|| HashJob::new(self.published(), from, revision, self.shared.clone(), hash_guard)))
+        let (cursor, guard) = (Revision { main: from, sub: 0 }, std::mem::take(&mut self.next_compaction_guard));
+        self.compactions.push_back(Compaction { from, revision, cursor, guard: guard.clone() });
+        Ok(is_first.then(|| HashJob::new(self.published(), from, revision, self.shared.clone(), guard)))
     }
 
     /// Continues the pending compactions. A step processes `limit` changes of the history, at least one. It removes at
@@ -82,7 +83,7 @@ impl Keyspace {
         let limit = limit.max(1);
         let is_published = self.is_published();
         let Some(compaction) = self.compactions.front_mut() else { return CompactStep::Idle };
-        if !is_published || Arc::strong_count(&compaction.hash_guard) > 1 {
+        if !is_published || Arc::strong_count(&compaction.guard) > 1 {
             return CompactStep::Waiting;
         }
         if !self.leftovers.is_empty() {

@@ -104,9 +104,9 @@ impl HashJob {
         compacted: i64,
         revision: i64,
         shared: Arc<SharedKeyspace>,
-        hash_guard: Arc<()>,
+        compaction_guard: Arc<()>,
     ) -> HashJob {
-        HashJob { published, compacted, revision, shared, _held: hash_guard }
+        HashJob { published, compacted, revision, shared, _held: compaction_guard }
     }
 
     /// Computes the hash, stores it for [`crate::Reader::hash`], and lets the removal continue. It takes up to a second
@@ -181,7 +181,7 @@ impl HashScope<'_> {
                     all_kept.max(if version.is_tombstone() { KeptEntries::Tombstones } else { KeptEntries::Live });
             }
             let kept = kept.map(Version::revision);
-            let stayed = chain.live_at(compacted).map(Version::revision);
+            let stayed = chain.live_at(Revision::end_of(compacted)).map(Version::revision);
             for version in chain.versions().take_while(|version| version.mod_revision() <= revision) {
                 let at = version.revision();
                 if at.main > compacted || stayed == Some(at) {
@@ -257,5 +257,5 @@ fn append(mut crc: u32, mut entries: Vec<Entry>, shared: &SharedKeyspace) -> Res
 fn kept(chain: &Chain, revision: i64) -> Option<&Version> {
     // A key may be deleted and put again within one revision. Then etcd uses the tombstone.
     let deleted = chain.versions().find(|version| version.is_tombstone() && version.mod_revision() == revision);
-    deleted.or_else(|| chain.live_at(revision))
+    deleted.or_else(|| chain.live_at(Revision::end_of(revision)))
 }

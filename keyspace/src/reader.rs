@@ -14,6 +14,7 @@ use crate::{
     batch::Batch,
     cold::ReadError,
     record::Version,
+    revision::Revision,
     shared::{PublishedState, SharedKeyspace},
     snapshot::{Snapshot, SnapshotKind},
     tree::Leaf,
@@ -83,12 +84,7 @@ impl Reader {
 
     /// Measures a range before it is read at this revision. Zero and negative values mean the current revision.
     pub fn range_size(&self, range: &KeyRange, revision: i64) -> RangeSize {
-        let published = self.shared.published.load();
-        let is_past = (1..published.revision).contains(&revision);
-        RangeSize {
-            keys: published.tree.count(range, published.revision) as u64,
-            changed: if is_past { published.tree.count_cost(range, revision) as u64 } else { 0 },
-        }
+        snapshot(&self.shared.published.load(), &self.shared).range_size(range, revision)
     }
 
     /// Returns true if some values may be only in the db file.
@@ -113,7 +109,7 @@ impl Reader {
     /// keys or changes.
     pub fn history_of(&self, range: &KeyRange, from: i64, keys_max: usize) -> Option<Vec<Arc<Batch>>> {
         let published = self.shared.published.load();
-        let count = published.tree.count(range, published.revision);
+        let count = published.tree.count(range, Revision::end_of(published.revision));
         let revisions = usize::try_from(published.revision.saturating_sub(from)).ok()?;
         let cost = count.saturating_mul(KEY_IN_CHANGES);
         if count > keys_max || revisions < cost && !self.has_changes_since(from, cost) {
@@ -172,7 +168,7 @@ impl Reader {
 
     /// The tree's copy of a version, if the tree still has one.
     pub(crate) fn copy_in_tree(&self, version: &Version) -> Option<Version> {
-        let found = self.shared.published.load().tree.get(version.key(), version.mod_revision());
+        let found = self.shared.published.load().tree.get(version.key(), version.revision());
         found.filter(|found| found.revision() == version.revision())
     }
 }

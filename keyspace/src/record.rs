@@ -111,9 +111,10 @@ pub struct Put<'a> {
 }
 
 /// The fields of a version that go on the wire.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum RecordForm {
     /// All fields.
+    #[default]
     Full,
     /// All fields except the value.
     WithoutValue,

@@ -186,7 +186,7 @@ fn sort(positions: &mut [KeyPosition], depth: usize, versions: &[Version]) {
 /// The versions that the last finished compaction should have removed. There are none if the file was always closed
 /// properly.
 fn leftovers(chain: &Chain, compacted: i64) -> impl Iterator<Item = &Version> {
-    let newest = chain.at(compacted).map(Version::revision);
+    let newest = chain.at(Revision::end_of(compacted)).map(Version::revision);
     chain.versions().take_while(move |version| version.mod_revision() <= compacted).filter(move |version| match version
         .is_tombstone()
     {

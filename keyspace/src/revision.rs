@@ -13,6 +13,11 @@ pub struct Revision {
 pub const REVISION_LEN: usize = 17;
 
 impl Revision {
+    /// The position after all changes of this txn.
+    pub(crate) fn end_of(main: i64) -> Revision {
+        Revision { main, sub: i64::MAX }
+    }
+
     /// The key in bucket `key` of the db file: both numbers in big-endian order, separated by `_`.
     pub fn to_bytes(self) -> [u8; REVISION_LEN] {
         let mut bytes = [b'_'; REVISION_LEN];

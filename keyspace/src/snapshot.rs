@@ -13,7 +13,9 @@ use forebay_proto::{Error, KeyRange};
 use crate::{
     batch::Batch,
     cold::{ColdValues, ReadError, ValueError},
+    reader::RangeSize,
     record::{RecordForm, Version},
+    revision::Revision,
     shared::SharedKeyspace,
     tree::{Direction, Tree},
 };
@@ -28,13 +30,16 @@ pub(crate) enum SnapshotKind {
     PublishedState,
     /// Reads the writer's state, whose last changes are not in the history yet.
     Writing,
+    /// Reads a past state of a write txn. The tree may have later changes.
+    Retained,
 }
 
 /// A state for evaluations: a published one, or the current state of a write txn.
 #[derive(Debug)]
 pub struct Snapshot<'s> {
     tree: &'s Tree,
-    revision: i64,
+    /// The last change that the snapshot sees.
+    position: Revision,
     compacted: i64,
     shared: &'s SharedKeyspace,
     kind: SnapshotKind,
@@ -52,7 +57,13 @@ impl<'s> Snapshot<'s> {
         shared: &'s SharedKeyspace,
         kind: SnapshotKind,
     ) -> Snapshot<'s> {
-        Snapshot { tree, revision, compacted, shared, kind, lowest: Cell::new(i64::MAX), load_error: OnceCell::new() }
+        let position = Revision::end_of(revision);
+        Snapshot { tree, position, compacted, shared, kind, lowest: Cell::new(i64::MAX), load_error: OnceCell::new() }
+    }
+
+    /// The state of a txn after the change at `position`. The caller makes sure that it reads nothing compacted.
+    pub(crate) fn within_txn(tree: &'s Tree, position: Revision, shared: &'s SharedKeyspace) -> Snapshot<'s> {
+        Snapshot { position, ..Snapshot::new(tree, position.main, -1, shared, SnapshotKind::Retained) }
     }
 
     /// Access to the values of these versions, if some are cold and the response contains values.
@@ -75,8 +86,8 @@ impl<'s> Snapshot<'s> {
         match (values.load(versions), self.kind) {
             (Ok(()), _) => Ok(()),
             (Err(error), SnapshotKind::Writing) => panic!("a txn needs a value that cannot be read: {error}"),
-            (Err(ValueError::Compacted(_)), SnapshotKind::PublishedState) => Err(Error::Compacted),
-            (Err(error), SnapshotKind::PublishedState) => {
+            (Err(ValueError::Compacted(_)), _) => Err(Error::Compacted),
+            (Err(error), _) => {
                 self.load_error.get_or_init(|| error);
                 Err(Error::Corrupt)
             }
@@ -90,7 +101,7 @@ impl<'s> Snapshot<'s> {
 
     /// The current revision of the snapshot.
     pub fn revision(&self) -> i64 {
-        self.revision
+        self.position.main
     }
 
     /// The revision of the last compaction; -1 before the first one.
@@ -102,8 +113,8 @@ impl<'s> Snapshot<'s> {
     pub fn at(&self, requested: i64) -> Result<i64, Error> {
         match requested {
             // A compaction may have passed this revision already. The reader notices this after the read.
-            ..=0 => Ok(self.revision),
-            _ if requested > self.revision => Err(Error::FutureRev),
+            ..=0 => Ok(self.revision()),
+            _ if requested > self.revision() => Err(Error::FutureRev),
             _ if requested < self.compacted => Err(Error::Compacted),
             _ => Ok(requested),
         }
@@ -111,26 +122,23 @@ impl<'s> Snapshot<'s> {
 
     /// The version of a key that was live at revision `at`.
     pub fn get(&self, key: &[u8], at: i64) -> Option<Version> {
-        self.record_read_at(at);
-        self.tree.get(key, at)
+        self.tree.get(key, self.begin_read(at))
     }
 
     /// Calls `visit` for each key that was live at revision `at`, ascending, until `visit` breaks. A lock is held
     /// during the calls, so `visit` should only clone the version and return.
     pub fn scan(&self, range: &KeyRange, at: i64, visit: &mut dyn FnMut(&Version) -> ControlFlow<()>) {
-        self.record_read_at(at);
-        self.tree.scan(range, at, Direction::Ascending, visit);
+        self.tree.scan(range, self.begin_read(at), Direction::Ascending, visit);
     }
 
     /// Does the same as [`Snapshot::scan`] in descending order.
     pub fn scan_back(&self, range: &KeyRange, at: i64, visit: &mut dyn FnMut(&Version) -> ControlFlow<()>) {
-        self.record_read_at(at);
-        self.tree.scan(range, at, Direction::Descending, visit);
+        self.tree.scan(range, self.begin_read(at), Direction::Descending, visit);
     }
 
     /// The number of keys that are in these ranges now. A key counts once for each range that has it.
     pub fn count_now(&self, ranges: &[KeyRange]) -> u64 {
-        ranges.iter().map(|range| self.count(range, self.revision) as u64).sum()
+        ranges.iter().map(|range| self.count(range, self.revision()) as u64).sum()
     }
 
     /// The number of keys in a range at revision `at`. This takes O(log n) at the current revision.
@@ -138,25 +146,35 @@ impl<'s> Snapshot<'s> {
     /// At a past revision, it either undoes the later changes in the current count, or reads the leaves in which
     /// keys were created or deleted since. It chooses the way that touches less.
     pub fn count(&self, range: &KeyRange, at: i64) -> usize {
-        self.record_read_at(at);
-        if at < self.revision && self.kind == SnapshotKind::PublishedState {
-            let (mut changes, limit) = (0, self.tree.count_cost(range, at).min(COUNT_BACK_MAX));
+        let position = self.begin_read(at);
+        if at < self.revision() && self.kind == SnapshotKind::PublishedState {
+            let (mut changes, limit) = (0, self.tree.count_cost(range, position).min(COUNT_BACK_MAX));
             let since = self.shared.batches(at + 1, |batch| {
                 changes += batch.changes.len();
-                changes <= limit && batch.first() <= self.revision
+                changes <= limit && batch.first() <= self.revision()
             });
             if changes <= limit {
                 return self.count_back(range, at, &since);
             }
         }
-        self.tree.count(range, at)
+        self.tree.count(range, position)
+    }
+
+    /// Measures a range before it is read at the `revision` of a request.
+    pub(crate) fn range_size(&self, range: &KeyRange, revision: i64) -> RangeSize {
+        let at = if revision > 0 { Revision::end_of(revision).min(self.position) } else { self.position };
+        let is_past = at < self.position || self.kind == SnapshotKind::Retained;
+        RangeSize {
+            keys: self.tree.count(range, Revision::end_of(i64::MAX)) as u64,
+            changed: if is_past { self.tree.count_cost(range, at) as u64 } else { 0 },
+        }
     }
 
     /// The count at revision `at`: the current count without the creations and deletions after `at`.
     fn count_back(&self, range: &KeyRange, at: i64, since: &[Arc<Batch>]) -> usize {
-        let now = self.tree.count(range, self.revision);
+        let now = self.tree.count(range, self.position);
         let changes = since.iter().flat_map(|batch| batch.since(at + 1));
-        let visible = changes.take_while(|change| change.version.mod_revision() <= self.revision);
+        let visible = changes.take_while(|change| change.version.mod_revision() <= self.revision());
         let (mut deleted, mut created) = (0, 0);
         for change in visible.filter(|change| range.contains(change.version.key())) {
             // A tombstone has the version 0. Only live keys are deleted.
@@ -166,8 +184,10 @@ impl<'s> Snapshot<'s> {
         now + deleted - created
     }
 
-    fn record_read_at(&self, at: i64) {
+    /// Records a read at a revision, and returns the last change that it sees.
+    fn begin_read(&self, at: i64) -> Revision {
         self.lowest.set(self.lowest.get().min(at));
+        Revision::end_of(at).min(self.position)
     }
 
     pub(crate) fn has_read_below(&self, compacted: i64) -> bool {

@@ -15,6 +15,7 @@ use crate::{
     reader::Reader,
     record::{Put, Version},
     restore::Restore,
+    retained::RetainedState,
     revision::Revision,
     shared::{PublishedState, SharedKeyspace},
     snapshot::{Snapshot, SnapshotKind},
@@ -33,6 +34,10 @@ pub struct Keyspace {
     pending: Vec<Change>,
     /// Compactions that are accepted but not finished, oldest first.
     pub(crate) compactions: VecDeque<Compaction>,
+    /// The state that the next publish hands to the ranges of its txns, if they have any.
+    pub(crate) retained: Option<Arc<RetainedState>>,
+    /// The next compaction removes nothing while others have a reference to this.
+    pub(crate) next_compaction_guard: Arc<()>,
     /// Entries of the db file that have a revision but no key, ascending. A restored snapshot may contain them.
     pub(crate) placeholders: Arc<[Revision]>,
     /// Versions that a compaction before the restore should have removed, ascending for each key. The next compaction
@@ -75,8 +80,19 @@ impl Keyspace {
         leftovers: VecDeque<Version>,
         shared: Arc<SharedKeyspace>,
     ) -> Keyspace {
-        let (pending, compactions, scratch) = (Vec::new(), VecDeque::new(), Vec::new());
-        Keyspace { tree, revision, compacted, pending, compactions, placeholders, leftovers, scratch, shared }
+        Keyspace {
+            tree,
+            revision,
+            compacted,
+            pending: Vec::new(),
+            compactions: VecDeque::new(),
+            retained: None,
+            next_compaction_guard: Arc::default(),
+            placeholders,
+            leftovers,
+            scratch: Vec::new(),
+            shared,
+        }
     }
 
     /// Creates a keyspace from the loaded state of another store. Its history begins at `revision`.
@@ -132,6 +148,7 @@ impl Keyspace {
         if let Some(batch) = &batch {
             self.shared.publish(batch.clone(), self.published());
         }
+        self.publish_retained();
         // Set the compacted revision after the view, so that a reader whose revision is compacted finds a newer view.
         self.shared.set_compacted(self.compacted);
         batch
@@ -229,7 +246,7 @@ impl WriteTxn<'_> {
     /// Deletes all live keys of a range in ascending order. Returns the deleted versions.
     pub fn delete_range(&mut self, range: &KeyRange) -> Vec<Version> {
         let mut deleted = Vec::new();
-        self.keyspace.tree.scan(range, self.revision(), Direction::Ascending, &mut |version| {
+        self.keyspace.tree.scan(range, Revision::end_of(self.main), Direction::Ascending, &mut |version| {
             deleted.push(version.clone());
             std::ops::ControlFlow::Continue(())
         });
@@ -246,6 +263,12 @@ impl WriteTxn<'_> {
     pub fn snapshot(&self) -> Snapshot<'_> {
         let Keyspace { tree, compacted, shared, .. } = &*self.keyspace;
         Snapshot::new(tree, self.revision(), *compacted, shared, SnapshotKind::Writing)
+    }
+
+    /// Keeps the present state readable after the next publish. Returns it with its position.
+    pub(crate) fn retain(&mut self) -> (Arc<RetainedState>, Revision) {
+        let last_change = (self.sub > 0).then(|| Revision { main: self.main, sub: self.sub - 1 });
+        (self.keyspace.retain(), last_change.unwrap_or(Revision::end_of(self.main - 1)))
     }
 
     /// The txn's own main revision after its first change, and the previous revision before that.

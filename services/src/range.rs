@@ -37,7 +37,7 @@ use forebay_edge::{
 };
 
 pub use self::{
-    evaluation::{blocking_keys, evaluate_blocking, txn_blocking_keys},
+    evaluation::{blocking_keys, evaluate_blocking, finish_txn, txn_blocking_keys},
     unread::end_if_unread,
 };
 use crate::disk_threads::{self, DiskWork};

@@ -60,7 +60,9 @@ pub fn requests(data: &[u8]) {
             let result = if eval::is_read_only(&request) {
                 keyspace.reader().evaluate(|snapshot| eval::txn_read(snapshot, &request))
             } else {
-                eval::txn(&mut keyspace.write(), &leases, &request)
+                let applied = eval::txn(&mut keyspace.write(), &leases, &request);
+                keyspace.publish();
+                applied.map(eval::AppliedTxn::finish)
             };
             let response = result.map(|result| written::<TxnResponse>(&result));
             match &response {

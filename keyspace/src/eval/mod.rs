@@ -7,6 +7,7 @@
 
 mod chunks;
 mod compare;
+mod deferred;
 mod delete;
 mod put;
 mod range;
@@ -18,12 +19,13 @@ mod txn;
 pub(crate) use self::chunks::as_range;
 pub use self::{
     chunks::{RangeChunk, RangeChunks, ResultChunks},
+    deferred::AppliedTxn,
     delete::{DeleteRangeResult, TombstoneMemory, delete_range, tombstone_memory},
     put::{Leases, PutResult, put},
     range::{RangeResult, range},
     response::Response,
     txn::{
         OpResult, TxnResult, compares_value_ranges, depends_on_values, dry_run, is_read_only, is_serializable, ranges,
-        txn, txn_read, txn_without_ranges,
+        txn, txn_read,
     },
 };

@@ -18,7 +18,7 @@ use crate::{
 };
 
 /// The result of a Range.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct RangeResult {
     /// The current revision when the range was read, also if the request names an older one.
     pub revision: i64,

@@ -52,11 +52,15 @@ fn store(keys: &[(&str, &str)]) -> Keyspace {
 
 fn run(keyspace: &mut Keyspace, request: &TxnRequest) -> Result<TxnResponse, Error> {
     assert_eq!(check::txn(request, 128), Ok(()));
-    let result = txn(&mut keyspace.write(), &|_| false, request)?;
+    let applied = txn(&mut keyspace.write(), &|_| false, request)?;
     keyspace.publish();
+    Ok(response(applied))
+}
+
+fn response(applied: AppliedTxn) -> TxnResponse {
     let mut out = BytesMut::new();
-    result.encode(&ResponseHeader::default(), &mut out);
-    Ok(TxnResponse::decode(out).unwrap())
+    applied.finish().encode(&ResponseHeader::default(), &mut out);
+    TxnResponse::decode(out).unwrap()
 }
 
 fn everything() -> RangeRequest {
@@ -256,10 +260,8 @@ fn a_missing_key_is_zero_in_a_comparison_and_has_no_value_at_all() {
 
 #[test]
 fn an_empty_operation_gets_an_empty_response() {
-    let result = txn(&mut store(&[]).write(), &|_| false, &of(vec![RequestOp { request: None }])).unwrap();
-    let mut out = BytesMut::new();
-    result.encode(&ResponseHeader::default(), &mut out);
-    assert_eq!(TxnResponse::decode(out).unwrap().responses, [Default::default()]);
+    let applied = txn(&mut store(&[]).write(), &|_| false, &of(vec![RequestOp { request: None }])).unwrap();
+    assert_eq!(response(applied).responses, [Default::default()]);
 }
 
 #[test]
@@ -279,14 +281,25 @@ fn only_ranges_at_the_top_make_a_txn_a_read() {
 }
 
 #[test]
-fn a_txn_without_its_ranges_has_the_same_effect_and_the_same_errors() {
-    let mut keyspace = store(&[("a", "1")]);
-    let mut run = |request| txn_without_ranges(&mut keyspace.write(), &|_| false, &request);
-    let future = of(vec![put_op("never", "1"), txn_op(vec![range_op("a", 9)])]);
-    assert_eq!(run(future).unwrap_err(), Error::FutureRev);
-    let result = run(of(vec![range_op("a", 0), txn_op(vec![range_op("a", 0), put_op("b", "2")])])).unwrap();
-    let [OpResult::Nothing, OpResult::Txn(nested)] = &result.responses[..] else { panic!("{result:?}") };
-    assert!(matches!(nested.responses[..], [OpResult::Nothing, OpResult::Put(_)]), "{nested:?}");
+fn a_range_sees_only_the_earlier_changes_of_its_txn_even_after_later_txns_and_a_compaction() {
+    let mut keyspace = Keyspace::new();
+    // Enough keys for counts to use the summaries of inner nodes.
+    for number in 0..1000 {
+        keyspace.write().put(format!("k{number:03}").as_bytes(), b"", 0);
+    }
+    let first = || RequestOp { request: Some(Request::RequestRange(RangeRequest { limit: 1, ..everything() })) };
+    let request =
+        of(vec![first(), delete_op("k0", "k3"), first(), put_op("a", ""), first(), delete_op("k", "l"), first()]);
+    let applied = txn(&mut keyspace.write(), &|_| false, &request).unwrap();
+    keyspace.write().put(b"0", b"", 0);
+    drop(keyspace.compact(keyspace.revision()).unwrap());
     keyspace.publish();
-    assert_eq!(keys(&keyspace.reader(), &everything()), ["a", "b"]);
+    assert_eq!(keyspace.compact_step(10_000), CompactStep::Waiting);
+    let pages = response(applied).responses.into_iter().filter_map(|op| match op.response {
+        Some(response_op::Response::ResponseRange(page)) => Some((page.kvs[0].key.clone(), page.count)),
+        _ => None,
+    });
+    let expected = [("k000", 1000), ("k300", 700), ("a", 701), ("a", 1)].map(|(key, count)| (bytes(key), count));
+    assert_eq!(pages.collect::<Vec<_>>(), expected);
+    assert!(matches!(keyspace.compact_step(10_000), CompactStep::Finished(..)));
 }

@@ -10,6 +10,7 @@ use forebay_proto::{
 
 use super::{
     compare,
+    deferred::{AppliedTxn, DeferredRange},
     delete::{DeleteRangeResult, delete_range},
     put::{self, Leases, PutResult},
     range::{RangeResult, range},
@@ -88,26 +89,23 @@ fn ops(request: &TxnRequest) -> impl Iterator<Item = &RequestOp> {
     request.success.iter().chain(&request.failure)
 }
 
-/// Evaluates a Txn that may write. After an error, nothing was written.
-pub fn txn(txn: &mut WriteTxn<'_>, leases: &impl Leases, request: &TxnRequest) -> Result<TxnResult, Error> {
-    TxnPlan::checked(&txn.snapshot(), leases, request)?.write(txn)
-}
-
-/// Has the same effect and errors as [`txn`], for a Txn whose response nobody needs. Its ranges have no result.
-pub fn txn_without_ranges(
-    txn: &mut WriteTxn<'_>,
-    leases: &impl Leases,
-    request: &TxnRequest,
-) -> Result<TxnResult, Error> {
-    let mut plan = TxnPlan::checked(&txn.snapshot(), leases, request)?;
-    plan.skip_ranges();
-    plan.write(txn)
+/// Applies a Txn that may write. After an error, nothing was written.
+pub fn txn(txn: &mut WriteTxn<'_>, leases: &impl Leases, request: &TxnRequest) -> Result<AppliedTxn, Error> {
+    let plan = TxnPlan::checked(&txn.snapshot(), leases, request)?;
+    let mut ranges = Vec::new();
+    let result = plan.write(txn, &mut ranges);
+    Ok(AppliedTxn { result: TxnResult { revision: txn.revision(), ..result }, ranges })
 }
 
 /// Evaluates a read-only Txn, see [`is_read_only`].
 pub fn txn_read(snapshot: &Snapshot<'_>, request: &TxnRequest) -> Result<TxnResult, Error> {
-    let result = TxnPlan::checked(snapshot, &|_| true, request)?.execute(&mut TxnAccess::Read(snapshot))?;
-    Ok(TxnResult { revision: snapshot.revision(), ..result })
+    let TxnPlan { succeeded, steps } = TxnPlan::checked(snapshot, &|_| true, request)?;
+    let read = |step| match step {
+        TxnStep::Range(request) => range(snapshot, request).map(OpResult::Range),
+        _ => unreachable!("a txn that is read only has nothing but ranges"),
+    };
+    let responses = steps.into_iter().map(read).collect::<Result<_, Error>>()?;
+    Ok(TxnResult { revision: snapshot.revision(), succeeded, responses })
 }
 
 /// The branches to run, also of nested txns. They are chosen by the state before the txn.
@@ -123,12 +121,6 @@ enum TxnStep<'t> {
     DeleteRange(&'t DeleteRangeRequest),
     Txn(TxnPlan<'t>),
     Nothing,
-}
-
-/// The state that a txn reads or writes.
-enum TxnAccess<'s, 'k> {
-    Read(&'s Snapshot<'s>),
-    Write(&'s mut WriteTxn<'k>),
 }
 
 impl<'t> TxnPlan<'t> {
@@ -168,42 +160,20 @@ impl<'t> TxnPlan<'t> {
         Ok(())
     }
 
-    fn skip_ranges(&mut self) {
-        for step in &mut self.steps {
-            match step {
-                TxnStep::Range(_) => *step = TxnStep::Nothing,
-                TxnStep::Txn(plan) => plan.skip_ranges(),
-                TxnStep::Put(..) | TxnStep::DeleteRange(_) | TxnStep::Nothing => {}
+    /// Makes the changes, and adds the ranges to `ranges`.
+    fn write(&self, txn: &mut WriteTxn<'_>, ranges: &mut Vec<DeferredRange>) -> TxnResult {
+        let run = |step: &TxnStep<'_>| match step {
+            TxnStep::Range(request) => {
+                let (state, position) = txn.retain();
+                ranges.push(DeferredRange { request: (*request).clone(), position, state });
+                OpResult::Range(RangeResult::default())
             }
-        }
-    }
-
-    fn write(&self, txn: &mut WriteTxn<'_>) -> Result<TxnResult, Error> {
-        let result = self.execute(&mut TxnAccess::Write(txn))?;
-        Ok(TxnResult { revision: txn.revision(), ..result })
-    }
-
-    /// Runs the steps. It cannot fail for a write txn that has passed [`TxnPlan::check`].
-    fn execute(&self, state: &mut TxnAccess<'_, '_>) -> Result<TxnResult, Error> {
-        let mut responses = Vec::with_capacity(self.steps.len());
-        for step in &self.steps {
-            responses.push(match (step, &mut *state) {
-                (TxnStep::Range(request), TxnAccess::Read(snapshot)) => OpResult::Range(range(snapshot, request)?),
-                (TxnStep::Range(request), TxnAccess::Write(txn)) => OpResult::Range(range(&txn.snapshot(), request)?),
-                (TxnStep::Put(request, referred), TxnAccess::Write(txn)) => {
-                    OpResult::Put(put::write(txn, request, referred.as_ref()))
-                }
-                (TxnStep::DeleteRange(request), TxnAccess::Write(txn)) => {
-                    OpResult::DeleteRange(delete_range(txn, request))
-                }
-                (TxnStep::Txn(plan), _) => OpResult::Txn(plan.execute(state)?),
-                (TxnStep::Nothing, _) => OpResult::Nothing,
-                (TxnStep::Put(..) | TxnStep::DeleteRange(_), TxnAccess::Read(_)) => {
-                    unreachable!("a txn that is read only has nothing but ranges")
-                }
-            });
-        }
-        Ok(TxnResult { revision: 0, succeeded: self.succeeded, responses })
+            TxnStep::Put(request, referred) => OpResult::Put(put::write(txn, request, referred.as_ref())),
+            TxnStep::DeleteRange(request) => OpResult::DeleteRange(delete_range(txn, request)),
+            TxnStep::Txn(plan) => OpResult::Txn(plan.write(txn, ranges)),
+            TxnStep::Nothing => OpResult::Nothing,
+        };
+        TxnResult { revision: 0, succeeded: self.succeeded, responses: self.steps.iter().map(run).collect() }
     }
 }
 

@@ -67,18 +67,18 @@ impl Chain {
         self.older.is_none().then_some(&self.newest)
     }
 
-    /// The newest version at main revision `at`, which may be a tombstone.
-    pub(crate) fn at(&self, at: i64) -> Option<&Version> {
-        if self.newest.mod_revision() <= at {
+    /// The newest version at position `at`, which may be a tombstone.
+    pub(crate) fn at(&self, at: Revision) -> Option<&Version> {
+        if self.newest.revision() <= at {
             return Some(&self.newest);
         }
         let older = self.older.as_ref()?;
-        let above = older.partition_point(|version| version.mod_revision() <= at);
+        let above = older.partition_point(|version| version.revision() <= at);
         older.get(above.checked_sub(1)?)
     }
 
-    /// The version that a reader at main revision `at` sees; `None` if the key is deleted.
-    pub(crate) fn live_at(&self, at: i64) -> Option<&Version> {
+    /// The version that a reader at position `at` sees; `None` if the key is deleted.
+    pub(crate) fn live_at(&self, at: Revision) -> Option<&Version> {
         self.at(at).filter(|version| !version.is_tombstone())
     }
 

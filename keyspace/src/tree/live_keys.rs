@@ -2,7 +2,7 @@
 
 use std::{iter::Sum, ops::Add};
 
-use crate::record::Version;
+use crate::{record::Version, revision::Revision};
 
 /// The number of live keys below a node. Counts and scans use it instead of visiting the node, also at past revisions.
 #[derive(Clone, Copy, Debug, Default)]
@@ -24,9 +24,9 @@ impl LiveKeys {
         self.since = self.since.max(version.mod_revision());
     }
 
-    /// The number at a revision; `None` if it may have changed since.
-    pub(super) fn at(self, revision: i64) -> Option<usize> {
-        (self.since <= revision).then_some(self.count)
+    /// The number at a position; `None` if it may have changed since.
+    pub(super) fn at(self, position: Revision) -> Option<usize> {
+        (Revision::end_of(self.since) <= position).then_some(self.count)
     }
 }
 

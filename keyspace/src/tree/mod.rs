@@ -107,8 +107,8 @@ impl Tree {
         Tree { root: Arc::new(Branch::empty()) }
     }
 
-    /// The version of a key that a reader at main revision `at` sees.
-    pub(crate) fn get(&self, key: &[u8], at: i64) -> Option<Version> {
+    /// The version of a key that a reader at position `at` sees.
+    pub(crate) fn get(&self, key: &[u8], at: Revision) -> Option<Version> {
         let mut node = &*self.root;
         loop {
             let index = node.child_of(key);
@@ -129,7 +129,7 @@ impl Tree {
     pub(crate) fn scan(
         &self,
         range: &KeyRange,
-        at: i64,
+        at: Revision,
         direction: Direction,
         visit: &mut dyn FnMut(&Version) -> ControlFlow<()>,
     ) {
@@ -146,7 +146,7 @@ impl Tree {
 
     /// The number of keys in a range that a reader at `at` sees. It reads the leaves at the ends of the range, and
     /// those in which a key was created or deleted after `at`.
-    pub(crate) fn count(&self, range: &KeyRange, at: i64) -> usize {
+    pub(crate) fn count(&self, range: &KeyRange, at: Revision) -> usize {
         if let KeyRange::Key(key) = range {
             return usize::from(self.get(key, at).is_some());
         }
@@ -163,13 +163,13 @@ impl Tree {
     }
 
     /// The most keys that [`Tree::count`] would read.
-    pub(crate) fn count_cost(&self, range: &KeyRange, at: i64) -> usize {
+    pub(crate) fn count_cost(&self, range: &KeyRange, at: Revision) -> usize {
         let mut leaves = 0;
         self.for_each_part(range, at, &mut |part| leaves += usize::from(matches!(part, RangePart::Leaf(..))));
         leaves * NODE_LEN
     }
 
-    fn for_each_part(&self, range: &KeyRange, at: i64, visit: &mut impl FnMut(RangePart<'_>)) {
+    fn for_each_part(&self, range: &KeyRange, at: Revision, visit: &mut impl FnMut(RangePart<'_>)) {
         if !matches!(range, KeyRange::Key(_)) && !range.is_empty() {
             for_each_part(&self.root, bounds(range), at, visit);
         }
@@ -315,7 +315,7 @@ fn bounds(range: &KeyRange) -> Bounds<'_> {
 fn scan(
     node: &Branch,
     bounds: Bounds<'_>,
-    at: i64,
+    at: Revision,
     direction: Direction,
     visit: &mut dyn FnMut(&Version) -> ControlFlow<()>,
 ) -> ControlFlow<()> {
@@ -354,7 +354,7 @@ fn scan(
     ControlFlow::Continue(())
 }
 
-fn for_each_part(node: &Branch, bounds: Bounds<'_>, at: i64, visit: &mut impl FnMut(RangePart<'_>)) {
+fn for_each_part(node: &Branch, bounds: Bounds<'_>, at: Revision, visit: &mut impl FnMut(RangePart<'_>)) {
     let (first, last) = bounds.children(node);
     for index in first..=last {
         let bounds = bounds.below(index, first, last);

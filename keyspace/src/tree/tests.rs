@@ -54,7 +54,7 @@ impl Writer {
 
 fn keys(tree: &Tree, range: &KeyRange, at: i64, direction: Direction) -> Vec<Vec<u8>> {
     let mut keys = Vec::new();
-    tree.scan(range, at, direction, &mut |version| {
+    tree.scan(range, Revision::end_of(at), direction, &mut |version| {
         keys.push(version.key().to_vec());
         ControlFlow::Continue(())
     });
@@ -67,13 +67,13 @@ fn model_keys(model: &BTreeMap<Vec<u8>, i64>, range: &KeyRange) -> Vec<Vec<u8>> 
 
 fn check(tree: &Tree, at: i64, model: &BTreeMap<Vec<u8>, i64>, random: &mut StdRng, note: &str) {
     assert_eq!(keys(tree, &KeyRange::all(), at, Direction::Ascending), model_keys(model, &KeyRange::all()), "{note}");
-    assert_eq!(tree.count(&KeyRange::all(), at), model.len(), "{note}");
+    assert_eq!(tree.count(&KeyRange::all(), Revision::end_of(at)), model.len(), "{note}");
     for _ in 0..10 {
         let mut key = || Bytes::from(random_key(random));
         let (start, end) = (key(), key());
         for range in [KeyRange::Range(start.clone(), end.clone()), KeyRange::From(start), KeyRange::Key(end)] {
             let mut want = model_keys(model, &range);
-            assert_eq!(tree.count(&range, at), want.len(), "{note}: {range:?}");
+            assert_eq!(tree.count(&range, Revision::end_of(at)), want.len(), "{note}: {range:?}");
             assert_eq!(keys(tree, &range, at, Direction::Ascending), want, "{note}: {range:?}");
             want.reverse();
             assert_eq!(keys(tree, &range, at, Direction::Descending), want, "{note}: {range:?}");
@@ -136,9 +136,12 @@ fn a_count_at_a_past_revision_reads_only_leaves_with_created_or_deleted_keys() {
     writer.delete(b"pod07000");
     writer.put(b"pod13000-new");
     writer.put(b"pod13001-new");
-    assert_eq!((writer.tree.count(&range, at), writer.tree.count(&range, writer.revision)), (20_000, 20_001));
+    assert_eq!(
+        (writer.tree.count(&range, Revision::end_of(at)), writer.tree.count(&range, Revision::end_of(writer.revision))),
+        (20_000, 20_001)
+    );
     // The leaves at both ends, the one of the deleted key, and the halves of a split one.
-    assert_eq!(writer.tree.count_cost(&range, at), 5 * NODE_LEN);
+    assert_eq!(writer.tree.count_cost(&range, Revision::end_of(at)), 5 * NODE_LEN);
 }
 
 #[test]
@@ -192,7 +195,13 @@ fn a_put_on_an_existing_key_copies_no_node() {
     assert!(Arc::ptr_eq(&view.root, &writer.tree.root));
     writer.put(b"new");
     assert!(!Arc::ptr_eq(&view.root, &writer.tree.root), "the view keeps its counts");
-    assert_eq!((view.count(&KeyRange::all(), 5001), writer.tree.count(&KeyRange::all(), 5003)), (5000, 5001));
+    assert_eq!(
+        (
+            view.count(&KeyRange::all(), Revision::end_of(5001)),
+            writer.tree.count(&KeyRange::all(), Revision::end_of(5003))
+        ),
+        (5000, 5001)
+    );
 }
 
 #[test]

@@ -6,14 +6,14 @@ use bytes::{Bytes, BytesMut};
 use forebay_keyspace::{
     Batch, CompactStep, Keyspace, Reader, Restore, RestorePiece, Revision, Version, View, check,
     cold::{OnRecord, PinnedRecords, ValueError, ValueStore},
-    eval::{self, Response},
+    eval::{self, AppliedTxn, Response},
     evict::{Evictor, KeptValues},
 };
 use forebay_proto::{
     Error,
     etcdserverpb::{
         Compare, DeleteRangeRequest, DeleteRangeResponse, PutRequest, RangeRequest, RequestOp, ResponseHeader,
-        TxnRequest, compare::TargetUnion, request_op::Request,
+        TxnRequest, TxnResponse, compare::TargetUnion, request_op::Request,
     },
 };
 use prost::Message;
@@ -194,6 +194,8 @@ struct KeyspaceAndModel {
     model: Model,
     file: Arc<File>,
     evictor: Evictor,
+    /// Txns whose ranges are not evaluated yet, with their requests and the expected responses.
+    unfinished: Vec<(AppliedTxn, TxnRequest, TxnResponse)>,
 }
 
 impl KeyspaceAndModel {
@@ -215,13 +217,7 @@ impl KeyspaceAndModel {
             9..16 => {
                 let request = requests.txn(2);
                 if check::txn(&request, 128).is_ok() {
-                    let result = if eval::is_read_only(&request) {
-                        self.publish();
-                        self.reader.evaluate(|snapshot| eval::txn_read(snapshot, &request))
-                    } else {
-                        eval::txn(&mut self.keyspace.write(), &leases, &request)
-                    };
-                    assert_eq!(result.map(written), self.model.txn(&request), "{request:?}");
+                    self.txn(request);
                 }
             }
             16 => self.publish(),
@@ -230,6 +226,25 @@ impl KeyspaceAndModel {
             _ => self.restart(),
         }
         assert_eq!(self.keyspace.revision(), self.model.revision());
+    }
+
+    fn txn(&mut self, request: TxnRequest) {
+        if eval::is_read_only(&request) {
+            self.publish();
+            let result = self.reader.evaluate(|snapshot| eval::txn_read(snapshot, &request));
+            return assert_eq!(result.map(written), self.model.txn(&request), "{request:?}");
+        }
+        match (eval::txn(&mut self.keyspace.write(), &leases, &request), self.model.txn(&request)) {
+            (Ok(applied), Ok(expected)) => self.unfinished.push((applied, request, expected)),
+            (result, expected) => assert_eq!(result.err(), expected.err(), "{request:?}"),
+        }
+    }
+
+    fn finish_txns(&mut self) {
+        self.keyspace.publish();
+        for (applied, request, expected) in self.unfinished.drain(..) {
+            assert_eq!(written::<TxnResponse>(applied.finish()), expected, "{request:?}");
+        }
     }
 
     /// Publishes, and compares everything that a client can read.
@@ -299,6 +314,11 @@ impl KeyspaceAndModel {
             Err(error) => return assert_eq!(result.err(), Some(error)),
         };
         result.expect("the model accepts it").expect("no other compaction is running").run().unwrap();
+        self.keyspace.publish();
+        if self.unfinished.iter().any(|(applied, ..)| applied.range_sizes().next().is_some()) {
+            assert_eq!(self.keyspace.compact_step(1), CompactStep::Waiting, "ranges need the old versions");
+        }
+        self.finish_txns();
         self.publish();
         let mut gone = Vec::new();
         loop {
@@ -346,6 +366,7 @@ impl KeyspaceAndModel {
         self.keyspace.publish();
         self.write_file();
         self.keyspace.replace(restored);
+        self.finish_txns();
         self.check_history();
     }
 
@@ -387,7 +408,8 @@ fn random_programs_agree_with_the_reference() {
         let file = Arc::new(File::default());
         keyspace.set_store(file.clone());
         let (reader, evictor) = (keyspace.reader(), Evictor::new(keyspace.reader(), NONE_KEPT));
-        let mut pair = KeyspaceAndModel { reader, keyspace, model: Model::new(), file, evictor };
+        let mut pair =
+            KeyspaceAndModel { reader, keyspace, model: Model::new(), file, evictor, unfinished: Vec::new() };
         let mut views = Vec::new();
         for _ in 0..250 {
             pair.step(&mut random);
@@ -413,5 +435,6 @@ fn random_programs_agree_with_the_reference() {
                 views.iter().for_each(|(view, expected)| check_view(view, expected, pair.model.compacted));
             }
         }
+        pair.finish_txns();
     }
 }

@@ -5,11 +5,10 @@ use std::{sync::Arc, time::Instant};
 use forebay_keyspace::{Batch, Change, Keyspace, eval};
 use forebay_proto::{
     Error, KeyRange,
-    etcdserverpb::{alarm_request::AlarmAction, request_op::Request as Op, *},
+    etcdserverpb::{alarm_request::AlarmAction, *},
     leasepb,
     membershippb::ClusterMemberAttrSetRequest,
     raftpb::ConfState,
-    txn_operations,
 };
 use forebay_storage::{
     failpoint::{Point, reach},
@@ -189,13 +188,10 @@ impl ReplicatedState {
     ///
     /// Alarms are checked first, then permissions, then the request itself. This order is etcd's, and determines the
     /// error if there are several reasons to refuse.
-    ///
-    /// `is_awaited` tells if a client of this member needs the result. Only then are the lists of a txn evaluated.
     pub fn apply(
         &mut self,
         request: &InternalRaftRequest,
         EntryPosition { index, now }: EntryPosition,
-        is_awaited: impl FnOnce() -> bool,
     ) -> Option<ApplyResult> {
         let caller = &Caller::of_entry(request.header.as_ref());
         if let Err(error) = alarms::check(request, |alarm| self.alarms.any(alarm)) {
@@ -204,7 +200,7 @@ impl ReplicatedState {
         Some(if let Some(put) = &request.put {
             self.authorize(caller, request).and_then(|()| self.put(put))
         } else if let Some(txn) = &request.txn {
-            self.authorize(caller, request).and_then(|()| self.txn(txn, is_awaited))
+            self.authorize(caller, request).and_then(|()| self.txn(txn))
         } else if let Some(delete) = &request.delete_range {
             self.authorize(caller, request).and_then(|()| self.delete_range(delete))
         } else if let Some(compaction) = &request.compaction {
@@ -281,17 +277,14 @@ impl ReplicatedState {
         Ok(Outcome::DeleteRange(result))
     }
 
-    fn txn(&mut self, request: &TxnRequest, is_awaited: impl FnOnce() -> bool) -> ApplyResult {
-        let has_lists =
-            txn_operations(request).any(|op| matches!(op, Op::RequestRange(list) if !list.range_end.is_empty()));
-        let evaluate = if has_lists && !is_awaited() { eval::txn_without_ranges } else { eval::txn };
+    fn txn(&mut self, request: &TxnRequest) -> ApplyResult {
         let mut keyspace = self.keyspace.lock();
         let mut txn = keyspace.write();
-        let result = evaluate(&mut txn, &|id| self.lessor.lock().exists(id), request)?;
+        let applied = eval::txn(&mut txn, &|id| self.lessor.lock().exists(id), request)?;
         self.observe(txn.changes());
         drop(txn);
-        OperationCounts::txn(request, &result).count(&self.metrics);
-        Ok(Outcome::Txn(result))
+        OperationCounts::txn(request, applied.without_ranges()).count(&self.metrics);
+        Ok(Outcome::Txn(applied))
     }
 
     fn compact(&mut self, request: &CompactionRequest) -> ApplyResult {

@@ -12,7 +12,7 @@ mod operation_counts;
 mod replica;
 mod v2_data;
 
-use forebay_keyspace::eval::{DeleteRangeResult, PutResult, TxnResult};
+use forebay_keyspace::eval::{AppliedTxn, DeleteRangeResult, PutResult};
 use forebay_proto::{Error, etcdserverpb::AlarmMember};
 use tokio::sync::oneshot;
 
@@ -33,8 +33,8 @@ pub enum Outcome {
     Put(PutResult),
     /// A deletion.
     DeleteRange(DeleteRangeResult),
-    /// A transaction.
-    Txn(TxnResult),
+    /// A transaction. Its caller evaluates the ranges, so that they do not hold up raft.
+    Txn(AppliedTxn),
     /// An accepted compaction. The receiver resolves when the old revisions are also removed from the db file. It fails
     /// if the member stops before that.
     Compact(oneshot::Receiver<()>),

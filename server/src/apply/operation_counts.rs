@@ -103,9 +103,9 @@ mod tests {
         let ops = vec![put("a"), op(Request::RequestTxn(inner)), op(Request::RequestDeleteRange(delete))];
         let request = TxnRequest { success: ops, ..Default::default() };
         let mut keyspace = Keyspace::new();
-        let result = eval::txn(&mut keyspace.write(), &|_| true, &request).unwrap();
+        let applied = eval::txn(&mut keyspace.write(), &|_| true, &request).unwrap();
         assert_eq!(
-            OperationCounts::txn(&request, &result),
+            OperationCounts::txn(&request, applied.without_ranges()),
             OperationCounts { ranges: 2, puts: 2, put_bytes: 6, deletes: 1 }
         );
     }

@@ -121,8 +121,7 @@ impl StateMachine for Replica {
                 now = self.clock.now();
             }
             self.applying = Some((entry.index(), entry.term(), kind));
-            let position = EntryPosition { index: entry.index(), now };
-            let applied = self.machine.apply(&request, position, || self.waiters.needs_response(id));
+            let applied = self.machine.apply(&request, EntryPosition { index: entry.index(), now });
             let outcome = applied.ok_or_else(|| {
                 apply_error(entry, kind.name(), &"this version does not support this kind of request")
             })?;

@@ -77,10 +77,10 @@ mod tests {
             TxnRequest { success: vec![put("a"), op(Request::RequestTxn(nested)), range(1)], ..Default::default() };
         let run = |txn: &TxnRequest| {
             let mut keyspace = Keyspace::new();
-            let result = eval::txn(&mut keyspace.write(), &|_| true, txn).unwrap();
+            let applied = eval::txn(&mut keyspace.write(), &|_| true, txn).unwrap();
             keyspace.publish();
             let hash = keyspace.reader().hash(0).unwrap().0;
-            (result, hash)
+            (applied.finish(), hash)
         };
         let ((alone, hash), (wrapped, wrapped_hash)) = (run(&txn), run(&wrap(txn.clone())));
         assert_eq!(format!("{:?}", unwrap(wrapped)), format!("{alone:?}"));

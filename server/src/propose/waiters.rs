@@ -45,8 +45,6 @@ struct Waiter<T> {
     deadline: Instant,
     /// The term of the leader that has got the request, if any has.
     term: Option<u64>,
-    /// False if the caller only needs to know that its request was applied or refused.
-    needs_response: bool,
     /// The span of the way through raft, if the call is traced.
     span: Option<Span>,
 }
@@ -61,7 +59,7 @@ impl<T> Waiters<T> {
     /// Begins to wait for the request `id`. The receiver fails if `deadline` passes first.
     pub fn register(&self, id: u64, deadline: Instant) -> oneshot::Receiver<T> {
         let (reply, receiver) = oneshot::channel();
-        let waiter = Waiter { reply, deadline, term: None, needs_response: true, span: trace::part("raft") };
+        let waiter = Waiter { reply, deadline, term: None, span: trace::part("raft") };
         self.waiting.lock().insert(id, waiter);
         receiver
     }
@@ -74,16 +72,6 @@ impl<T> Waiters<T> {
                 waiter.term = Some(term);
             }
         }
-    }
-
-    /// Notes that the caller of this request does not read the data in its outcome.
-    pub fn waive_response(&self, id: u64) {
-        self.waiting.lock().entry(id).and_modify(|waiter| waiter.needs_response = false);
-    }
-
-    /// Returns true if a caller waits for the data in the outcome of this request.
-    pub fn needs_response(&self, id: u64) -> bool {
-        self.waiting.lock().get(&id).is_some_and(|waiter| waiter.needs_response)
     }
 
     /// The number of waiting callers.
@@ -189,16 +177,6 @@ mod tests {
         waiters.expire(now + Duration::from_secs(1));
         assert_eq!(two.try_recv(), Err(oneshot::error::TryRecvError::Closed));
         assert!(waiters.waiting.lock().is_empty());
-    }
-
-    #[test]
-    fn a_waiter_that_waives_its_response_still_gets_the_outcome() {
-        let (waiters, now) = (Waiters::default(), Instant::now());
-        let (_whole, mut waived) = (waiters.register(1, now), waiters.register(2, now));
-        waiters.waive_response(2);
-        assert_eq!([1, 2, 3].map(|id| waiters.needs_response(id)), [true, false, false]);
-        waiters.complete([(2, ())].into_iter(), now);
-        assert_eq!(waived.try_recv(), Ok(()));
     }
 
     #[test]

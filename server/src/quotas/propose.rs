@@ -83,11 +83,7 @@ impl Member {
             self.memory().check_forwarded_write(data.len(), Instant::now())?;
         }
         let Some(term) = self.admit(request, id, deadline).await? else { return Ok(ForwardedProposal::NotHere) };
-        let propose = |raft: &RaftHandle| {
-            // The other member evaluates the lists of a txn itself.
-            self.0.waiters.waive_response(id);
-            raft.propose(Proposal { id, data, term: Some(term) })
-        };
+        let propose = |raft: &RaftHandle| raft.propose(Proposal { id, data, term: Some(term) });
         match self.propose_admitted(id, deadline, propose).await? {
             Some(Err(Error::LeaderChanged)) => Ok(ForwardedProposal::NotHere),
             _ => Ok(ForwardedProposal::Proposed),

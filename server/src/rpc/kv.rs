@@ -267,9 +267,10 @@ pub(super) async fn txn(member: &Member, request: Request) -> Result<Response, S
     let is_wrapped = member.has_older_members() && release_differences::may_diverge(&txn);
     let txn = if is_wrapped { release_differences::wrap(txn) } else { txn };
     let request = InternalRaftRequest { txn: Some(txn), ..Default::default() };
-    let Outcome::Txn(result) = member.propose(&caller, request, deadline).await? else {
+    let Outcome::Txn(applied) = member.propose(&caller, request, deadline).await? else {
         unreachable!("a txn was proposed")
     };
+    let result = range::finish_txn(applied).await.map_err(task_failed)?;
     reply(member, &parts, if is_wrapped { release_differences::unwrap(result) } else { result }, Effect::Applied).await
 }
 

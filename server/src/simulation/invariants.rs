@@ -127,7 +127,7 @@ impl InvariantChecker {
             Err(_) => None,
             Ok(Outcome::Put(put)) => Some((put.revision, 0, true)),
             Ok(Outcome::DeleteRange(delete)) => Some((delete.revision, delete.deleted, true)),
-            Ok(Outcome::Txn(txn)) => Some((txn.revision, -1, txn.succeeded)),
+            Ok(Outcome::Txn(txn)) => Some((txn.without_ranges().revision, -1, txn.without_ranges().succeeded)),
             Ok(Outcome::LeaseRevoke(revision)) => Some((*revision, -1, true)),
             // The headers of these responses get the current revision later.
             Ok(_) => Some((-1, -1, true)),

@@ -1,5 +1,7 @@
 //! Malformed and extreme requests. Each must get the right status code, and the member must keep running.
 
+use std::pin::pin;
+
 use bytes::Bytes;
 use forebay_edge::grpc;
 use forebay_proto::{
@@ -463,4 +465,34 @@ async fn random_requests_are_answered_and_survived() {
     assert_eq!(node.range(get("none")).await.unwrap().count, 0);
     let node = node.restart().await;
     assert_eq!(node.range(get("none")).await.unwrap().count, 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_long_ranges_of_a_write_txn_hold_up_neither_writes_nor_compactions() {
+    const KEYS: i64 = 100_000;
+    let node = Node::start().await;
+    for first in (0..KEYS).step_by(125) {
+        let puts =
+            (first..first + 125).map(|n| op(Op::RequestPut(put(&format!("k{n}"), &(n * 7919 % KEYS).to_string()))));
+        node.txn(all(puts.collect())).await.unwrap();
+    }
+    let by_value = RangeRequest { range_end: bytes("l"), limit: 1, sort_order: 1, sort_target: 4, ..get("k") };
+    let mut ops = vec![op(Op::RequestRange(by_value)); 127];
+    ops.push(op(Op::RequestDeleteRange(delete("k0"))));
+    let mut watcher = node.watcher(watching("k0")).await;
+    let mut txn = pin!(node.txn(all(ops)));
+    let others = async {
+        watcher.events().await;
+        let revision = node.put(put("k", "")).await.unwrap().header.unwrap().revision;
+        node.compact(CompactionRequest { revision, physical: false }).await.unwrap();
+    };
+    tokio::select! {
+        biased;
+        early = &mut txn => panic!("other writes have waited for the ranges: {:?}", early.err()),
+        () = others => {}
+    }
+    for response in &txn.await.unwrap().responses[..127] {
+        let Some(response_op::Response::ResponseRange(range)) = &response.response else { panic!("{response:?}") };
+        assert_eq!((&range.kvs[0].key[..], range.count), (&b"k0"[..], KEYS));
+    }
 }

@@ -3,7 +3,10 @@
 use std::sync::LazyLock;
 
 use bytes::Bytes;
-use forebay_keyspace::{RangeSize, Reader, check, eval};
+use forebay_keyspace::{
+    RangeSize, Reader, check,
+    eval::{self, AppliedTxn, TxnResult},
+};
 use forebay_proto::{
     KeyRange,
     etcdserverpb::{
@@ -16,7 +19,7 @@ use tokio::{sync::Semaphore, task::JoinError};
 /// A range of at most this many keys is read on the thread of its request. A larger one would delay other requests on
 /// that thread, so it is read on a thread for blocking work.
 const INLINE_KEYS: u64 = 10_000;
-/// A txn is always evaluated on a thread for blocking work. Up to this many keys, it need not wait for its turn.
+/// A read-only txn is always evaluated on a thread for blocking work. Up to this many keys, it need not wait for its turn.
 const QUICK_TXN_KEYS: u64 = 30_000;
 /// The number of keys that all evaluations together collect at a time. Their results count against the memory limit
 /// only afterwards. One list takes half of this at most, so that it does not hold up all others.
@@ -44,6 +47,19 @@ pub fn txn_blocking_keys(txn: &TxnRequest, reader: &Reader) -> Option<u64> {
     let visited: u64 = compared.chain(read).sum();
     let of_long_ranges = eval::ranges(txn).filter_map(|range| blocking_keys(range, reader)).reduce(u64::saturating_add);
     of_long_ranges.max(Some(visited).filter(|visited| *visited > QUICK_TXN_KEYS))
+}
+
+/// Evaluates the ranges of a write txn, on a thread for blocking work if they are long together.
+pub async fn finish_txn(txn: AppliedTxn) -> Result<TxnResult, JoinError> {
+    let mut visited = 0;
+    for (request, RangeSize { keys, changed }) in txn.range_sizes() {
+        visited += keys.min(collected_max(request)) + changed;
+        // Measuring takes time too, and more keys would not change the txn's turn.
+        if visited >= u64::from(KEYS_AT_ONCE) {
+            break;
+        }
+    }
+    if visited <= INLINE_KEYS { Ok(txn.finish()) } else { evaluate_blocking(visited, || txn.finish()).await }
 }
 
 /// The most keys that a range collects, however many it has.

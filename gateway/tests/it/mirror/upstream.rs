@@ -333,7 +333,7 @@ impl FakeEtcdState {
         }
         let mut result = Err(Error::Stopped);
         self.write(|write| result = eval::txn(write, &|_| true, txn));
-        result
+        result.map(eval::AppliedTxn::finish)
     }
 
     /// Checks the permissions for both branches, whichever is taken.
