@@ -261,6 +261,19 @@ impl Namespace {
     }
 }
 
+impl Match {
+    /// Returns true if the match names prefixes, and none has a key under this one.
+    pub(crate) fn is_outside(&self, prefix: &str) -> bool {
+        let is_outside = |other: &String| are_disjoint(other.as_bytes(), prefix.as_bytes());
+        [&self.keys, &self.touching].into_iter().any(|keys| !keys.is_empty() && keys.iter().all(is_outside))
+    }
+}
+
+/// Returns true if no key begins with both prefixes.
+fn are_disjoint(one: &[u8], other: &[u8]) -> bool {
+    !one.starts_with(other) && !other.starts_with(one)
+}
+
 impl Policy {
     /// Restricts every client to the keys under a prefix, as `grpc-proxy --namespace` does.
     pub fn with_namespace(mut self, prefix: &str) -> Policy {
@@ -276,11 +289,8 @@ impl Policy {
 
     /// The names of the file's rules and quotas that apply to no key under this prefix.
     pub fn names_outside(&self, prefix: &str) -> Vec<&str> {
-        let is_outside = |other: &[u8]| !other.starts_with(prefix.as_bytes()) && !prefix.as_bytes().starts_with(other);
-        let are_outside = |keys: &[String]| !keys.is_empty() && keys.iter().all(|key| is_outside(key.as_bytes()));
-        let rules = self.rules.iter().filter(|rule| !rule.is_ours());
-        let rules = rules.filter(|rule| are_outside(&rule.matches.keys) || are_outside(&rule.matches.touching));
-        let quotas = self.quotas.iter().filter(|quota| is_outside(&quota.prefix));
+        let rules = self.rules.iter().filter(|rule| !rule.is_ours() && rule.matches.is_outside(prefix));
+        let quotas = self.quotas.iter().filter(|quota| are_disjoint(&quota.prefix, prefix.as_bytes()));
         rules.map(|rule| rule.name.as_str()).chain(quotas.map(|quota| quota.name.as_str())).collect()
     }
 

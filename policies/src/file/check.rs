@@ -1,6 +1,7 @@
 //! Finds entries that are valid but make no sense, for example contradictions, or rules that never match.
 
 mod levels;
+mod namespaces;
 mod overlap;
 mod quotas;
 mod rules;
@@ -11,7 +12,7 @@ use super::{
     locate::{PathStep, locate, write_path},
     problem::Problem,
 };
-use crate::{IdentitySource, Subject, policy::OURS};
+use crate::{IdentitySource, policy::OURS};
 
 /// A problem, and the path of its node in the document.
 #[derive(Debug)]
@@ -97,7 +98,7 @@ pub(super) fn check(spec: &Spec) -> Findings {
     levels::check(spec, &position.key("priorityLevels"), &mut findings);
     rules::check(spec, &position.key("flowRules"), &mut findings);
     quotas::check(&spec.quotas, &position.key("quotas"), &mut findings);
-    namespaces(spec, &position.key("namespaces"), &mut findings);
+    namespaces::check(spec, &position, &mut findings);
     findings
 }
 
@@ -153,39 +154,6 @@ fn identity(spec: &Spec, position: &CheckPosition, findings: &mut Findings) {
         for (at, subject) in admins.iter().enumerate().filter(|(_, subject)| subject.can_be_forged()) {
             findings
                 .error(&position.index(at), format!("anybody can claim to be {subject}, and would bypass every limit"));
-        }
-    }
-}
-
-fn namespaces(spec: &Spec, position: &CheckPosition, findings: &mut Findings) {
-    unique(spec.namespaces.iter().map(|namespace| namespace.name.as_str()), position, findings);
-    for (at, namespace) in spec.namespaces.iter().enumerate() {
-        let position = position.index(at);
-        name(&namespace.name, &position, findings);
-        if namespace.prefix.is_empty() {
-            findings.error(&position.key("prefix"), "the prefix is empty, so the namespace restricts nothing");
-        }
-        if namespace.subjects.is_empty() {
-            findings
-                .error(&position.key("subjects"), "the namespace has no subjects")
-                .hint("write [\"*\"] to match all clients");
-        }
-        subjects::check(spec, &namespace.subjects, &position.key("subjects"), findings);
-        let by_address = namespace.subjects.iter().position(|subject| matches!(subject, Subject::Ip(_)));
-        let has_metadata = namespace.subjects.iter().any(|subject| matches!(subject, Subject::Metadata(_)));
-        if let Some(nth) = by_address.filter(|_| !spec.trusted_peers.is_empty() && !has_metadata) {
-            findings
-                .warn(
-                    &position.key("subjects").index(nth),
-                    "clients behind a trusted peer have its address, so they may see all keys",
-                )
-                .hint("ip= is the address of the connection; add a subject such as metadata=192.0.2.0/24");
-        }
-        for (nth, subject) in namespace.subjects.iter().enumerate().filter(|(_, subject)| subject.is_agent()) {
-            findings.warn(
-                &position.key("subjects").index(nth),
-                format!("a client that changes its user agent no longer matches {subject}, and sees all keys"),
-            );
         }
     }
 }

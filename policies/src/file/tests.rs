@@ -460,6 +460,38 @@ fn a_namespace_by_address_warns_about_clients_behind_a_proxy() {
 }
 
 #[test]
+fn namespaces_that_hide_or_contain_each_other_cause_warnings() {
+    for ((first, prefix), second, wanted) in [
+        (("user=a", "/team1"), "user=b", Some("can read and delete the keys of namespace \"second\"")),
+        (("user=a", "/"), "user=b", None),
+        (("user=team*", "/a/"), "user=team-b", Some("never reached: namespace \"first\"")),
+        (("'*'", "/a/"), "ip=10.0.0.0/8", Some("never reached")),
+        (("user=team", "/a/"), "user=team-b", None),
+        (("user=team-b", "/a/"), "user=team*", None),
+        (("user=team*", "/a/"), "user=team-b, CN=b", None),
+    ] {
+        let first = format!("{{name: first, subjects: [{first}], prefix: {prefix}}}");
+        let spec = format!("{{namespaces: [{first}, {{name: second, subjects: [{second}], prefix: /team10}}]}}");
+        let found = warnings(&format!("apiVersion: forebay.dev/v1beta1\nkind: TrafficPolicy\nspec: {spec}"));
+        assert_eq!(found.len(), usize::from(wanted.is_some()), "{spec}: {found:?}");
+        assert!(wanted.is_none_or(|wanted| found[0].contains(wanted)), "{spec}: {found:?}");
+    }
+}
+
+#[test]
+fn a_rule_whose_prefixes_lack_the_namespace_of_its_clients_causes_a_warning() {
+    for (subjects, prefix, expected) in
+        [("user=a", "/jobs/", 1), ("user=a", "/a/jobs/", 0), ("user=a, user=b", "/jobs/", 0)]
+    {
+        let rule =
+            format!("{{name: r, matchingPrecedence: 1, match: {{subjects: [{subjects}], touching: [{prefix}]}}}}");
+        let spec = format!("{{flowRules: [{rule}], namespaces: [{{name: a, subjects: [user=a], prefix: /a/}}]}}");
+        let found = warnings(&format!("apiVersion: forebay.dev/v1beta1\nkind: TrafficPolicy\nspec: {spec}"));
+        assert_eq!(found.iter().filter(|text| text.contains("use no key under")).count(), expected, "{spec}");
+    }
+}
+
+#[test]
 fn limits_that_some_of_their_requests_escape_cause_warnings() {
     for (matches, limits, wanted) in [
         ("rpcs: [Range]", "objects: 9", &["evades this limit with RangeStream"][..]),

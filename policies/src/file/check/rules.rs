@@ -68,7 +68,7 @@ pub(super) fn check(spec: &Spec, position: &CheckPosition, findings: &mut Findin
             earlier.matching_precedence < rule.matching_precedence
                 && (earlier.mode == Some(Mode::Enforce) || rule.mode == Some(Mode::Shadow))
         });
-        if let Some((earlier, _)) = hidden_by.find(|(_, coverage)| coverage.covers(&rule.matches)) {
+        if let Some((earlier, _)) = hidden_by.find(|(_, coverage)| coverage.covers(&coverages[at])) {
             findings
                 .warn(
                     &position,
