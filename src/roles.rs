@@ -189,7 +189,7 @@ pub async fn gateway(config: GatewayConfig) -> anyhow::Result<RoleExit> {
         mirror: settings::mirror(&config),
         admission: AdmissionConfig {
             policy: match &config.namespace {
-                Some(prefix) if file.is_none() => Policy::builtin().with_namespace(prefix),
+                Some(prefix) if file.is_none() => Policy::builtin_in(prefix),
                 _ => policy(file.as_mut())?,
             },
             memory_bytes: config.memory_limit,

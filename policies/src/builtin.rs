@@ -27,6 +27,14 @@ impl Policy {
         policy
     }
 
+    /// The built-in policy for clients that are all confined to a prefix. Rules see keys with that prefix.
+    pub fn builtin_in(namespace: &str) -> Policy {
+        let mut policy = Policy::builtin();
+        let keys = policy.rules.iter_mut().flat_map(|rule| &mut rule.matches.keys);
+        keys.for_each(|key| key.insert_str(0, namespace));
+        policy.with_namespace(namespace)
+    }
+
     /// The text of [`Policy::builtin`], as a start for an own file.
     pub fn builtin_text() -> &'static str {
         TEXT

@@ -117,14 +117,28 @@ fn file_with(rule: &str, level: &str, active: &Policy) -> String {
         [] => String::new(),
         peers => format!("  identity: {}\n  trustedPeers: {}\n", json!(active.identity), json!(peers)),
     };
-    let builtin = Policy::builtin_text().find("  priorityLevels:").filter(|_| active.rules == Policy::builtin().rules);
-    let levels_and_rules = match (builtin, level) {
-        (Some(start), _) => Policy::builtin_text()[start..].to_owned(),
+    let levels_and_rules = match (builtin_levels_and_rules(active), level) {
+        (Some(text), _) => text,
         (None, CATCH_ALL) => "  flowRules:\n".to_owned(),
         (None, level) => format!("  priorityLevels:\n    - {{name: {level}}}\n  flowRules:\n"),
     };
     let head = "apiVersion: forebay.dev/v1beta1\nkind: TrafficPolicy\nmetadata: {name: mine}\nspec:\n";
     format!("{head}{proxies}{levels_and_rules}{rule}")
+}
+
+/// Returns the levels and rules of the built-in policy as text, if they are active.
+fn builtin_levels_and_rules(active: &Policy) -> Option<String> {
+    let of_flag = active.namespaces.first().filter(|_| active.has_namespace_of_flag());
+    let namespace = of_flag.map(|namespace| String::from_utf8_lossy(&namespace.prefix)).unwrap_or_default();
+    let text = Policy::builtin_text();
+    let mut text = text[text.find("  priorityLevels:")?..].to_owned();
+    if of_flag.is_some() {
+        for keys in Policy::builtin().rules.iter().map(|rule| &rule.matches.keys).filter(|keys| !keys.is_empty()) {
+            let prefixed: Vec<_> = keys.iter().map(|key| format!("{namespace}{key}")).collect();
+            text = text.replace(&format!("[{}]", keys.join(", ")), &json!(prefixed).to_string());
+        }
+    }
+    (active.rules == Policy::builtin_in(&namespace).rules).then_some(text)
 }
 
 /// Returns the draft's lines about limits: half of the rate, and the other limits of the present rule. Those would end
@@ -271,6 +285,14 @@ mod tests {
         assert!(!matches("CN=a \"b\"", Rpc::Put, b"/jobs/"), "another method");
         assert!(!matches("CN=a \"b\"", Rpc::Range, b"/"), "a wider range");
         assert!(!matches("CN=a \"b\"", Rpc::Range, b"/pods/"), "another prefix");
+    }
+
+    #[test]
+    fn a_draft_keeps_the_built_in_rules_for_the_keys_of_a_namespace() {
+        let drafted = draft(&traffic("ip=10.0.0.1", b"/a/", Rpc::Put), &Policy::builtin_in("n, \"/")).expect("a draft");
+        let file = drafted["file"].as_str().expect("a file");
+        assert_eq!(matching(file, "ip=10.0.0.2", Rpc::Put, b"n, \"//registry/leases/"), "elections");
+        assert_eq!(matching(file, "ip=10.0.0.2", Rpc::Put, b"/registry/leases/"), "default");
     }
 
     #[test]

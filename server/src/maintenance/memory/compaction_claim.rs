@@ -11,6 +11,8 @@ use super::{MemoryLimit, take_turn};
 
 /// The key to which API servers write the revision of their next compaction.
 const CLAIM_KEY: &[u8] = b"compact_rev_key";
+/// The longest such key with the prefix that a proxy's `--namespace` adds.
+const KEY_LEN_MAX: usize = 256;
 /// The most digits of a revision.
 const REVISION_LEN_MAX: usize = 19;
 /// The shortest time between two claims, so that claims cannot take the remaining memory.
@@ -28,12 +30,27 @@ impl MemoryLimit {
 fn is_claim(txn: &TxnRequest) -> bool {
     let [RequestOp { request: Some(Request::RequestPut(put)) }] = &txn.success[..] else { return false };
     let only_reads = txn.failure.iter().all(|op| matches!(op.request, Some(Request::RequestRange(_))));
-    put.key == CLAIM_KEY && put.value.len() <= REVISION_LEN_MAX && !put.ignore_value && only_reads
+    let is_claim_key = put.key.ends_with(CLAIM_KEY) && put.key.len() <= KEY_LEN_MAX;
+    is_claim_key && put.value.len() <= REVISION_LEN_MAX && !put.ignore_value && only_reads
 }
 
 #[cfg(test)]
 mod tests {
+    use forebay_proto::etcdserverpb::PutRequest;
+
     use super::*;
+
+    #[test]
+    fn a_claim_may_have_the_prefix_of_a_namespace() {
+        let claims = |key: String| {
+            let put = PutRequest { key: key.into(), value: "12".into(), ..Default::default() };
+            let success = vec![RequestOp { request: Some(Request::RequestPut(put)) }];
+            is_claim(&TxnRequest { success, ..Default::default() })
+        };
+        let prefixes = ["", "/a/", &"a".repeat(KEY_LEN_MAX)];
+        assert_eq!(prefixes.map(|prefix| claims(format!("{prefix}compact_rev_key"))), [true, true, false]);
+        assert!(!claims("compact_rev_key/1".into()));
+    }
 
     #[test]
     fn refused_claims_do_not_delay_the_next_one() {
