@@ -68,6 +68,8 @@ use crate::{operator::admin_token::AdminToken, own_calls::gateway_client::Gatewa
 /// The longest that a request waits for its admission. etcd's clients give up after five seconds, and their next
 /// attempt costs more than the wait.
 pub(crate) const WAIT_MAX: Duration = Duration::from_secs(2);
+/// The longest that a large list waits if its client has set no deadline.
+const LIST_WAIT_MAX: Duration = Duration::from_secs(60);
 
 /// Prefixes whose object counts and sizes are remembered.
 const SIZES: usize = 20_000;
@@ -155,4 +157,9 @@ impl Admission {
 fn wait_limit(now: Instant, deadline: Option<Instant>) -> Duration {
     let quarter = deadline.map(|deadline| deadline.saturating_duration_since(now) / 4);
     quarter.map_or(WAIT_MAX, |quarter| quarter.min(WAIT_MAX))
+}
+
+/// How long a large list may wait: a quarter of its remaining time, or [`LIST_WAIT_MAX`].
+fn list_wait_limit(now: Instant, deadline: Option<Instant>) -> Duration {
+    deadline.map_or(LIST_WAIT_MAX, |deadline| deadline.saturating_duration_since(now) / 4)
 }

@@ -6,7 +6,7 @@
 use std::hash::BuildHasher as _;
 
 use foldhash::HashMap;
-use forebay_proto::KeyRange;
+use forebay_proto::{KeyRange, prefix_end};
 
 use crate::{ActualCost, ExpectedObjects, RangeContent, Request, cost::SCANNED_OBJECT_BYTES, prefix};
 
@@ -45,17 +45,8 @@ impl SizeEstimates {
         let (mut objects, mut bytes, mut largest) = (0u64, 0u64, 0);
         self.clock += 1;
         for keys in request.keys {
-            let known = self.prefixes.get_mut(&self.storage_key(keys));
-            let known = known.map(|known| {
-                known.used = self.clock;
-                &*known
-            });
-            let count = match keys {
-                KeyRange::Key(_) => 1,
-                _ if prefix::of_range(keys).is_some() => known?.objects?,
-                _ => known?.objects_in_part.or(known?.objects)?,
-            };
-            let mut object_bytes = known?.object_bytes;
+            let (count, mut object_bytes) =
+                self.count_and_size(keys).or_else(|| self.count_and_size(&prefix::range(listed_prefix(keys)?)))?;
             largest = largest.max(object_bytes);
             if object_bytes == 0 && !matches!(keys, KeyRange::Key(_)) {
                 // The objects were only counted so far.
@@ -67,6 +58,18 @@ impl SizeEstimates {
         // A prefix that was empty at its last read keeps the size of its objects, for a count that is more recent.
         let object_bytes = bytes.checked_div(objects).unwrap_or(largest);
         (!request.keys.is_empty()).then_some(ExpectedObjects { objects, object_bytes })
+    }
+
+    /// The number of objects that was learned for a range, and their mean size.
+    fn count_and_size(&mut self, keys: &KeyRange) -> Option<(u64, u64)> {
+        let known = self.prefixes.get_mut(&self.storage_key(keys))?;
+        known.used = self.clock;
+        let count = match keys {
+            KeyRange::Key(_) => 1,
+            _ if prefix::of_range(keys).is_some() => known.objects?,
+            _ => known.objects_in_part.or(known.objects)?,
+        };
+        Some((count, known.object_bytes))
     }
 
     /// Learns from the response to a read of one range. `count` is the count in the response, which a limit does not
@@ -144,6 +147,15 @@ fn storage_prefix(keys: &KeyRange) -> Option<&[u8]> {
     }
 }
 
+/// The prefix whose list has this range as a later page: the range begins under it, and ends with it.
+fn listed_prefix(keys: &KeyRange) -> Option<&[u8]> {
+    match keys {
+        KeyRange::Key(_) => None,
+        KeyRange::Range(start, end) => start.get(..end.len()).filter(|prefix| prefix_end(prefix) == end),
+        KeyRange::From(_) => Some(b""),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
@@ -197,6 +209,20 @@ mod tests {
             assert_eq!(sizes.expected(&read(&client, keys)), None);
             sizes.learn(&read(&client, keys), ActualCost { objects, bytes: objects * 7 }, None);
             assert_eq!(sizes.expected(&read(&client, keys)), Some(ExpectedObjects { objects, object_bytes: 7 }));
+        }
+    }
+
+    #[test]
+    fn the_first_page_predicts_later_ones_also_if_the_prefix_is_no_folder() {
+        let client = Client::default();
+        for (start, next, end) in [("/app", "/app/m", "/apq"), ("app", "app/m", "apq"), ("\0", "/app/m", "\0")] {
+            let mut sizes = SizeEstimates::new(10);
+            let [all, rest] = [start, next].map(|key| [KeyRange::new(key.into(), end.into())]);
+            let first = Request { limit: 10, ..read(&client, &all) };
+            assert_eq!(sizes.expected(&read(&client, &rest)), None);
+            sizes.learn(&first, ActualCost { objects: 10, bytes: 1_000 }, Some(50));
+            assert_eq!(sizes.expected(&read(&client, &rest)), Some(ExpectedObjects { objects: 50, object_bytes: 100 }));
+            assert_eq!(sizes.expected(&read(&client, &[KeyRange::Range("/app/m".into(), "/aqq".into())])), None);
         }
     }
 

@@ -43,6 +43,14 @@ async fn no_token_of_a_user_reads_outside_its_namespace() {
     }
     let answer = read(&log_in(&member).await).await;
     assert!(answer.contains("etcdserver: invalid auth token"), "a token from elsewhere: {answer}");
+
+    assert!(ctl(&gateway, "--user=root:secret compact 2").unwrap_err().contains("permission denied"));
+    gateway.wait_for_page("/metrics", r#"forebay_admission_refused_total{reason="namespace",rule="team"} 1"#).await;
+
+    ctl(&member, "--user=root:secret auth disable").unwrap();
+    let refused = ctl(&gateway, "--user=root:secret del key").unwrap_err();
+    assert!(refused.contains("namespace team is for users, but auth is not enabled"), "{refused}");
+    assert_eq!(ctl(&gateway, "--user=other:secret get key"), Ok("key\noutside\n".into()));
 }
 
 #[tokio::test]

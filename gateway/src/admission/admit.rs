@@ -101,9 +101,7 @@ impl<S: Handler> AdmitLayer<S> {
             None => match receive(call, &shared.memory, self.message_bytes_max).boxed().await {
                 Ok(first_message) => first_message,
                 Err(ReceiveError::Failed(failure)) => return Err(failure.into()),
-                Err(ReceiveError::Refused(refusal)) => {
-                    return Err(AdmissionError::Refused(self.refuse_unread(call, &refusal)));
-                }
+                Err(ReceiveError::Refused(refusal)) => return Err(self.refuse_unread(call, &refusal)),
             },
         };
         let policy = shared.active_policy.load_full();
@@ -143,7 +141,7 @@ impl<S: Handler> AdmitLayer<S> {
         let wait_max = super::wait_limit(began, call.deadline);
         let charge = match Charge::free(&active_policy.policy, class) {
             Some(free) => free,
-            None => shared.charge(began, &admitted, wait_max).boxed().await,
+            None => shared.charge(began, &admitted, call.deadline).boxed().await,
         };
         if let Some(refusal) = charge.shadow {
             shared.reporter.count_shadow(&active_policy.policy, refusal);
@@ -213,22 +211,27 @@ impl<S: Handler> AdmitLayer<S> {
         policy: Arc<ActivePolicy>,
         client: Client,
         token: Option<TokenId>,
-    ) -> Result<(Arc<AdmittedRequest>, Option<ClientNamespace>), CallFailure> {
+    ) -> Result<(Arc<AdmittedRequest>, Option<ClientNamespace>), AdmissionError> {
         let shared = &self.admission.0;
         let rpc = call.method.rpc;
-        let namespace = policy.policy.namespace(&client).map(|namespace| {
-            ClientNamespace::new(&namespace.prefix, namespace.keys_only, RequestMemory::of(call.request.extensions()))
-        });
-        if let Some(namespace) = &namespace {
+        let mut namespace = None;
+        if let Some(Namespace { name, prefix, keys_only, .. }) = policy.policy.namespace(&client) {
+            let memory = || RequestMemory::of(call.request.extensions());
+            let namespace = namespace.insert(ClientNamespace::new(prefix, *keys_only, memory()));
             // The copy of the response without the prefix needs memory of its own.
-            let memory = RequestMemory::of(call.request.extensions()).refusing_reads();
-            call.request.extensions_mut().insert(memory);
-            message = confine(namespace, rpc, message, &mut call.request, self.message_bytes_max)?;
+            let refusing_reads = memory().refusing_reads();
+            call.request.extensions_mut().insert(refusing_reads);
+            message = match confine(namespace, rpc, message, &mut call.request, self.message_bytes_max) {
+                Err(status) if Error::PermissionDenied.matches(&status) => {
+                    return Err(self.refuse_unclassified(&client, &policy, rpc, &Refusal::by_namespace(name)));
+                }
+                confined => confined.map_err(CallFailure::from)?,
+            };
         }
         let mut summary = message.as_ref().and_then(|message| scan(rpc, message));
         match (&mut summary, &message) {
             (Some(summary), _) => shared.lock_leases.observe(&client, summary),
-            (None, Some(message)) => refuse_unreadable(message)?,
+            (None, Some(message)) => refuse_unreadable(message).map_err(CallFailure::from)?,
             (None, None) => {}
         }
         let watchers = summary.as_ref().map_or(0, |summary| summary.watcher_count(&shared.watch_counts));
@@ -257,16 +260,27 @@ impl<S: Handler> AdmitLayer<S> {
         Ok((Arc::new(admitted), namespace))
     }
 
-    /// The response to a request that could not be read for lack of memory.
-    fn refuse_unread(&self, call: &mut Call, refusal: &Refusal) -> Box<Response> {
+    /// Refuses a request that could not be read for lack of memory.
+    fn refuse_unread(&self, call: &mut Call, refusal: &Refusal) -> AdmissionError {
         let shared = &self.admission.0;
         let policy = shared.active_policy.load();
         let (client, _) =
             shared.identities.identify(&mut call.request, &policy.identity_rules, shared.admin_token.as_ref());
+        self.refuse_unclassified(&client, &policy, call.method.rpc, refusal)
+    }
+
+    /// Refuses a request that has no rule yet, and reports that.
+    fn refuse_unclassified(
+        &self,
+        client: &Client,
+        policy: &ActivePolicy,
+        rpc: Rpc,
+        refusal: &Refusal,
+    ) -> AdmissionError {
         let response = refusal.response();
         if let Some(report) = RefusalReport::from_headers(response.headers()) {
-            shared.reporter.report_refusal(client.name(&policy.policy.identity), call.method.rpc, &[], &report);
+            self.admission.0.reporter.report_refusal(client.name(&policy.policy.identity), rpc, &[], &report);
         }
-        response
+        AdmissionError::Refused(response)
     }
 }

@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use forebay_policies::{Charge, ChargeDecision, Limit};
+use forebay_policies::{Charge, ChargeDecision, Limit, LimitRefusal, OnLimit};
 use futures::FutureExt as _;
 use parking_lot::Mutex;
 use tokio::{
@@ -13,7 +13,7 @@ use tokio::{
     time::{self, Instant},
 };
 
-use super::AdmissionState;
+use super::{AdmissionState, list_wait_limit, wait_limit};
 use crate::{clock::now, request::admitted::AdmittedRequest};
 
 /// Requests that may wait at once for other requests to end. Every end wakes all of them, so their number must be
@@ -26,14 +26,18 @@ const ALL_WAITERS_MAX: usize = 2_000;
 
 impl AdmissionState {
     /// Charges a request. If the end of another request may make room for it, this waits for that end.
-    pub(super) async fn charge(&self, began: Instant, admitted: &AdmittedRequest, wait_max: Duration) -> Charge {
-        let mut now = began;
+    ///
+    /// A later page of a list waits longer for a rate than other requests. After a refusal its client would begin the
+    /// list again, and never get further. The page is not charged meanwhile, so it holds up no other request.
+    pub(super) async fn charge(&self, began: Instant, admitted: &AdmittedRequest, deadline: Option<Instant>) -> Charge {
+        let (mut now, wait_max) = (began, wait_limit(began, deadline));
         let AdmittedRequest { class, cost, .. } = admitted;
         let (policy, request) = (&admitted.policy.policy, admitted.request());
+        let is_later_page = is_later_page(admitted);
         let until = now + wait_max.min(policy.level(class.level).max_wait);
         loop {
             let ended = self.settlement_waiters.ended.notified();
-            let wait_max = wait_max.saturating_sub(now - began);
+            let wait_max = if is_later_page { wait_max } else { wait_max.saturating_sub(now - began) };
             let charge = self.accounts.lock().charge(now.into_std(), policy, class, &request, cost, wait_max);
             match charge.verdict {
                 ChargeDecision::Refuse(refusal) if refusal.awaits_settlement && now < until => {
@@ -43,6 +47,20 @@ impl AdmissionState {
                     let refilled = refusal.retry_after.filter(|_| refusal.limit == Limit::Load);
                     let _ =
                         time::timeout_at(refilled.map_or(until, |after| until.min(now + after)), ended).boxed().await;
+                    now = Instant::now();
+                }
+                ChargeDecision::Refuse(LimitRefusal {
+                    rule,
+                    limit: Limit::Load | Limit::Requests,
+                    retry_after: Some(after),
+                    ..
+                }) if is_later_page
+                    && policy.rule(rule).on_limit != OnLimit::Reject
+                    && now - began + after <= list_wait_limit(began, deadline) =>
+                {
+                    let flow = policy.flow(class.rule, &request);
+                    let Some(_waiter) = self.settlement_waiters.try_join(flow) else { return charge };
+                    time::sleep(after).boxed().await;
                     now = Instant::now();
                 }
                 _ => {
@@ -58,6 +76,12 @@ impl AdmissionState {
         let (policy, request) = (&admitted.policy.policy, admitted.request());
         self.accounts.lock().spend(now(), policy, &admitted.class, &request, request.bytes).unwrap_or_default()
     }
+}
+
+/// Returns true for a range with a limit and a revision, as clients send for each page after the first.
+fn is_later_page(admitted: &AdmittedRequest) -> bool {
+    let range = admitted.summary.as_ref().and_then(|summary| summary.range);
+    range.is_some_and(|range| range.plain && range.limit > 0 && range.revision > 0)
 }
 
 /// The requests that wait for other requests to be settled.

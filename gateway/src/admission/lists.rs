@@ -76,9 +76,6 @@ const PAGE_OBJECTS_MAX: u64 = 10_000;
 const KEY_BYTES: u64 = 128;
 /// How long a list waits for memory before it is given up.
 const MEMORY_WAIT_MAX: Duration = Duration::from_secs(2);
-/// How long a list waits in the queue if the client has set no deadline. With a deadline, it waits for a quarter of the
-/// remaining time.
-const QUEUE_WAIT_MAX: Duration = Duration::from_secs(60);
 /// How often a list is read again, with larger pages, because its revision was compacted in the meantime.
 const ATTEMPTS: u32 = 4;
 
@@ -157,7 +154,7 @@ impl<S: Handler> PagedListLayer<S> {
         let keys = summary.keys.first().expect("a list has keys").clone();
         let keys = (keys, admitted.class.level, admitted.token.filter(|_| admitted.client.user.is_none()));
         let identity = RequestIdentity::new(&head.headers, &call.message);
-        let wait_max = call.deadline.map_or(QUEUE_WAIT_MAX, |at| at.saturating_duration_since(Instant::now()) / 4);
+        let wait_max = super::list_wait_limit(Instant::now(), call.deadline);
         let reading = PagedRead {
             inner: Arc::clone(&self.inner),
             method: call.method,

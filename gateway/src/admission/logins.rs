@@ -10,11 +10,12 @@ use std::{
 };
 
 use forebay_edge::{Body, Response, grpc};
-use forebay_policies::{failed_logins::FailedLoginLimiter, host_address};
+use forebay_policies::{Client, failed_logins::FailedLoginLimiter, host_address};
 use forebay_proto::{Error, etcdserverpb::AuthenticateResponse};
 use parking_lot::Mutex;
 use prost::Message as _;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tonic::Status;
 
 use super::{AdmissionState, refusal::Refusal};
 use crate::{
@@ -69,17 +70,20 @@ impl AdmissionState {
         response: Box<Response>,
     ) -> Result<Box<Response>, CallFailure> {
         let (mut head, body) = response.into_parts();
+        let user = admitted.login().and_then(|(_, user)| std::str::from_utf8(user).ok());
         match response::unary(Response::from_parts(head.clone(), body).into()).await? {
             Ok((message, trailers)) => {
-                let user = admitted.summary.as_ref().and_then(|summary| summary.user.as_deref());
-                let user = user.and_then(|user| std::str::from_utf8(user).ok());
                 if let (Some(user), Ok(answer)) = (user, AuthenticateResponse::decode(message.clone())) {
                     self.identities.logged_in(user, &answer.token);
                 }
                 Ok(Response::from_parts(head, Body::with_trailers(grpc::framed(&message), trailers)).into())
             }
             Err(trailers) => {
-                if Error::AuthFailed.matches(&response::status(&trailers))
+                let status = response::status(&trailers);
+                if let Some(user) = user.filter(|_| Error::AuthNotEnabled.matches(&status)) {
+                    refuse_user_with_namespace(admitted, user)?;
+                }
+                if Error::AuthFailed.matches(&status)
                     && let Some((address, user)) = admitted.login()
                 {
                     self.logins.failed.lock().failed(now(), address, user, &admitted.message);
@@ -89,4 +93,18 @@ impl AdmissionState {
             }
         }
     }
+}
+
+/// Fails if a login would have put the client into another namespace. When clients hear that auth is off, they go on
+/// without a token, and would read and delete the keys of others.
+fn refuse_user_with_namespace(admitted: &AdmittedRequest, user: &str) -> Result<(), Status> {
+    let policy = &admitted.policy.policy;
+    let as_user =
+        |user: Option<&str>| policy.namespace(&Client { user: user.map(Into::into), ..admitted.client.clone() });
+    let Some(namespace) = as_user(Some(user)).filter(|namespace| Some(*namespace) != as_user(None)) else {
+        return Ok(());
+    };
+    tracing::warn!(namespace = namespace.name, "refused a login: a namespace for users needs auth, which is off");
+    let name = &namespace.name;
+    Err(Status::failed_precondition(format!("forebay: namespace {name} is for users, but auth is not enabled")))
 }

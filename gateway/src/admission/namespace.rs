@@ -174,10 +174,12 @@ impl ClientNamespace {
         self.key_in(key);
     }
 
-    /// Like [`Self::pair_in`], but a request without any key stays so, and the upstream refuses it.
+    /// Like [`Self::pair_in`], but an empty key stays so, and the upstream refuses the request. With the prefix, a
+    /// delete from an unset variable would remove the whole namespace.
     fn required_pair_in(&self, key: &mut Bytes, end: &mut Bytes) {
-        if !key.is_empty() || !end.is_empty() {
-            self.pair_in(key, end);
+        match key.is_empty() {
+            true => end.clear(),
+            false => self.pair_in(key, end),
         }
     }
 
@@ -246,8 +248,9 @@ mod tests {
         assert_eq!(range_in(b"a", b"b"), pair("/t1/a", "/t1/b"));
         assert_eq!(range_in(b"a", b"\0"), pair("/t1/a", "/t10"));
         assert_eq!(range_in(b"\0", b"\0"), pair("/t1/\0", "/t10"));
-        assert_eq!(range_in(b"", b"\0"), pair("/t1/", "/t10"));
-        assert_eq!(range_in(b"", b""), pair("", ""), "an empty key is the upstream's to refuse");
+        for end in [&b""[..], b"z", b"\0"] {
+            assert_eq!(range_in(b"", end), pair("", ""), "an empty key is the upstream's to refuse");
+        }
     }
 
     #[test]
@@ -262,7 +265,6 @@ mod tests {
         for (end, confined_end) in [("", ""), ("z", "/t1/z"), ("\0", "/t10")] {
             assert_eq!(rewritten(Rpc::Watch, &watch("", end)), watch("/t1/", confined_end));
         }
-        assert_eq!(range_in(b"", b"z"), ("/t1/".into(), "/t1/z".into()));
         let txn = TxnRequest { compare: vec![Compare::default()], ..Default::default() };
         assert_eq!(rewritten(Rpc::Txn, &txn).compare[0].key, "/t1/");
         assert_eq!(rewritten(Rpc::Lock, &LockRequest::default()).name, "/t1/");

@@ -70,6 +70,11 @@ impl Refusal {
         Refusal { rule: "login-guesses".into(), reason: "guesses", kind: RefusalKind::RetryAfter(after) }
     }
 
+    /// A client in this namespace has called a method that affects more than keys.
+    pub(crate) fn by_namespace(name: &str) -> Refusal {
+        Refusal { rule: name.into(), reason: "namespace", kind: RefusalKind::Invalid(Error::PermissionDenied) }
+    }
+
     /// A limit of a rule refused a request with this cost.
     pub(crate) fn by_limit(policy: &Policy, refused: &LimitRefusal, request: &Request<'_>, cost: &Cost) -> Refusal {
         let rule = policy.rule(refused.rule);

@@ -321,6 +321,25 @@ async fn a_rule_that_queues_lets_its_requests_wait_for_the_rate_within_their_tim
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_later_page_of_a_list_waits_longer_for_the_rate_than_other_requests() {
+    let slow = |on_limit: &str| {
+        let limits = format!("limits: {{requests: 6/m, burst: 1}}, onLimit: {on_limit}");
+        policy(&format!("  flowRules: [{{name: slow, matchingPrecedence: 1, mode: Enforce, match: {{}}, {limits}}}]"))
+    };
+    let page =
+        |revision| from("10.0.0.1", request(RANGE, RangeRequest { limit: 10, revision, ..list() }.encode_to_vec()));
+    let setup = Setup::new(Store::new(30, 10, Duration::ZERO), slow("Queue"));
+    assert_eq!(setup.call(page(0)).await.status().0, 0);
+    assert_eq!(setup.call(page(0)).await.status().0, EXHAUSTED, "a first page");
+    assert_eq!(setup.call(within(page(5), Duration::from_secs(30))).await.status().0, EXHAUSTED);
+    let began = Instant::now();
+    assert_eq!((setup.call(page(5)).await.status().0, began.elapsed().as_secs_f64().round()), (0, 10.0));
+
+    let setup = Setup::new(Store::new(30, 10, Duration::ZERO), slow("Reject"));
+    assert_eq!([setup.call(page(0)).await.status().0, setup.call(page(5)).await.status().0], [0, EXHAUSTED]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_rule_in_shadow_mode_counts_and_refuses_nobody() {
     let setup = Setup::new(Store::default(), policy(FIVE_A_SECOND).shadowed());
     for _ in 0..20 {
