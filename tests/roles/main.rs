@@ -12,6 +12,7 @@ mod gateways;
 mod http1;
 mod json_streams;
 mod limits;
+mod make_mirror;
 mod memory;
 mod mistakes;
 mod namespaces;

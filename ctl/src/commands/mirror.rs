@@ -30,7 +30,7 @@ const PAGE: i64 = 1000;
 const PAGES_AHEAD: usize = 1024;
 /// Interval at which the number of copied keys is printed.
 const REPORT: Duration = Duration::from_secs(30);
-/// Pause before the source is asked again for its revision.
+/// Pause before a call is repeated.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 /// The source or the destination.
@@ -41,11 +41,29 @@ struct MirrorEnd {
     cluster_id: Cell<u64>,
     /// The highest revision of its responses.
     revision: Cell<i64>,
+    /// True once the user was told that it refuses requests.
+    has_refused: Cell<bool>,
 }
 
 impl MirrorEnd {
     fn new(name: &'static str, client: Rc<Client>) -> MirrorEnd {
-        MirrorEnd { name, client, cluster_id: Cell::new(0), revision: Cell::new(0) }
+        MirrorEnd { name, client, cluster_id: Cell::new(0), revision: Cell::new(0), has_refused: Cell::new(false) }
+    }
+
+    /// Repeats a call while it is refused with "too many requests". Such a call has had no effect, and a new copy would
+    /// only get as far again.
+    async fn call_until_admitted<A>(&self, call: impl AsyncFn(&Client) -> Result<A, Error>) -> Result<A, Error> {
+        loop {
+            match call(&self.client).await {
+                Err(error) if error.is(Known::TooManyRequests) => {
+                    if !self.has_refused.replace(true) {
+                        screen::print_error(&format!("the {} limits requests, so the copy slows down", self.name));
+                    }
+                    tokio::time::sleep(RETRY_PAUSE).await;
+                }
+                result => return result,
+            }
+        }
     }
 
     /// Fails if the header of a linearizable response shows that the cluster was replaced or restored. The copy would
@@ -111,11 +129,11 @@ pub async fn run(call: Rc<Call>) -> CommandResult {
         total: Cell::new(0),
     };
     let copying = async {
-        let changes = match given.int("rev") {
-            revision if revision > 1 => mirror.watch(revision),
+        let (revision, changes) = match given.int("rev") {
+            revision if revision > 1 => (revision, mirror.watch(revision)),
             _ => without_timeout(mirror.copy()).await?,
         };
-        Ok::<(), Failure>(mirror.follow(changes).await?)
+        Ok::<(), Failure>(mirror.follow(revision, changes).await?)
     };
     tokio::select! {
         done = copying => done,
@@ -153,10 +171,10 @@ impl Mirror {
         (key, prefix_end(&self.prefix))
     }
 
-    /// Copies all keys at one revision, and returns the changes after it.
+    /// Copies all keys at one revision, and returns the next revision with the changes from there on.
     ///
     /// Writing takes much longer than reading. Pages and changes are read ahead, because the source may compact them.
-    async fn copy(&self) -> Result<UnboundedReceiver<WatchMessage>, Error> {
+    async fn copy(&self) -> Result<(i64, UnboundedReceiver<WatchMessage>), Error> {
         let (queue, mut pages) = mpsc::channel(PAGES_AHEAD);
         let writing = async {
             let mut progress = Progress::new();
@@ -165,7 +183,8 @@ impl Mirror {
                     let Some(key) = self.renamed(&key) else { continue };
                     let put = PutRequest { key, value, ..PutRequest::default() };
                     let send = async |channel, ask| stubs::kv(channel).put(ask).await;
-                    let written = self.destination.client.call(RetryPolicy::Never, None, put, send).await?;
+                    let call = async |client: &Client| client.call(RetryPolicy::Never, None, put.clone(), send).await;
+                    let written = self.destination.call_until_admitted(call).await?;
                     self.destination.check(written.header)?;
                     self.copied(&mut progress);
                 }
@@ -176,7 +195,10 @@ impl Mirror {
     }
 
     /// Reads all keys at one revision, and then begins to watch after it.
-    async fn read_pages(&self, queue: mpsc::Sender<Vec<KeyValue>>) -> Result<UnboundedReceiver<WatchMessage>, Error> {
+    async fn read_pages(
+        &self,
+        queue: mpsc::Sender<Vec<KeyValue>>,
+    ) -> Result<(i64, UnboundedReceiver<WatchMessage>), Error> {
         let (key, range_end) = self.range();
         let mut ask = RangeRequest { key, range_end, limit: PAGE, ..RangeRequest::default() };
         loop {
@@ -188,14 +210,15 @@ impl Mirror {
             queue.send(page.kvs).await.expect("invariant: the writer ends this future when it fails");
             match next {
                 Some(next) => ask.key = next,
-                None => return Ok(self.watch(ask.revision + 1)),
+                None => return Ok((ask.revision + 1, self.watch(ask.revision + 1))),
             }
         }
     }
 
     async fn read(&self, ask: RangeRequest) -> Result<RangeResponse, Error> {
         let send = async |channel, ask| stubs::kv(channel).range(ask).await;
-        let response = self.source.client.call(RetryPolicy::Safe, None, ask, send).await?;
+        let call = async |client: &Client| client.call(RetryPolicy::Safe, None, ask.clone(), send).await;
+        let response = self.source.call_until_admitted(call).await?;
         self.source.check(response.header).map(|()| response)
     }
 
@@ -208,7 +231,7 @@ impl Mirror {
             let ask = RangeRequest { key: self.range().0, count_only: true, ..RangeRequest::default() };
             while let Err(error) = self.read(ask.clone()).await {
                 // Like the watch, this read outlasts an outage of the source.
-                if !error.is_unavailable() && !error.is(Known::TooManyRequests) {
+                if !error.is_unavailable() {
                     return Err(error);
                 }
                 tokio::time::sleep(RETRY_PAUSE).await;
@@ -227,30 +250,37 @@ impl Mirror {
             .read_ahead(no_requests)
     }
 
-    /// Copies changes. Each revision is one txn, unless it has too many operations.
-    async fn follow(&self, mut messages: UnboundedReceiver<WatchMessage>) -> Result<(), Error> {
+    /// Copies the changes from revision `next` on. Each revision is one txn, unless it has too many operations.
+    async fn follow(&self, mut next: i64, mut messages: UnboundedReceiver<WatchMessage>) -> Result<(), Error> {
         let mut progress = Progress::new();
         while let Some(message) = messages.recv().await {
             if let Some(error) = message.error {
+                if !error.is(Known::Compacted) {
+                    screen::print_error(&format!(
+                        "the watch of the source failed; unless it is restored, continue with --rev {next}"
+                    ));
+                }
                 return Err(error);
             }
             self.check_source(&message.response).await?;
             let revision = |event: &Event| event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
             for same in message.response.events.chunk_by(|a, b| revision(a) == revision(b)) {
+                next = revision(&same[0]);
                 let all: Vec<RequestOp> = same.iter().filter_map(|event| self.operation(event)).collect();
                 for operations in all.chunks(self.txn_ops_max) {
                     let ask = TxnRequest { success: operations.to_vec(), ..TxnRequest::default() };
                     let send = async |channel, ask| stubs::kv(channel).txn(ask).await;
-                    let written = self.destination.client.call(RetryPolicy::Never, None, ask, send).await;
+                    let call = async |client: &Client| client.call(RetryPolicy::Never, None, ask.clone(), send).await;
+                    let written = self.destination.call_until_admitted(call).await;
                     let written = written.inspect_err(|_| {
-                        let revision = revision(&same[0]);
                         screen::print_error(&format!(
-                            "a write to the destination failed; unless it is restored, continue with --rev {revision}"
+                            "a write to the destination failed; unless it is restored, continue with --rev {next}"
                         ));
                     })?;
                     self.destination.check(written.header)?;
                     operations.iter().for_each(|_| self.copied(&mut progress));
                 }
+                next += 1;
             }
         }
         Err(Error::Local("watch is canceled by the server".to_owned()))
