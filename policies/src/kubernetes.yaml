@@ -1,5 +1,6 @@
 # Protects the etcd of a Kubernetes control plane. The names in their certificates identify the clients. If your API
 # servers use another name, change `subjects` below (`forebay top` shows the names in use).
+# If their `--etcd-prefix` is not /registry, replace that too. With more slashes, raise the numbers in prefix/N and segment(N).
 # Set `mode: Shadow` first, and look at `forebay policy status` to see which requests would be refused.
 apiVersion: forebay.dev/v1beta1
 kind: TrafficPolicy
@@ -42,15 +43,17 @@ spec:
       matchingPrecedence: 100
       match: {keys: [/registry/leases/, /registry/masterleases/, /registry/minions/, /registry/health, compact_rev_key]}
       priorityLevel: heartbeats
+    # One namespace may use only half of the total, because others cannot be deleted until their events are.
     - name: events
       matchingPrecedence: 200
       match:
         subjects: [CN=kube-apiserver-etcd-client, CN=kube-apiserver]
         touching: [/registry/events/]
         rpcs: [Put, Txn, DeleteRange]
-      distinguishBy: []
+      distinguishBy: [prefix/4]
       priorityLevel: events
       limits: {requests: 500/s, burst: 2000, txnObjects: 500k}
+      total: {requests: 1000/s, burst: 4000}
     - name: api-server
       matchingPrecedence: 400
       match: {subjects: [CN=kube-apiserver-etcd-client, CN=kube-apiserver]}

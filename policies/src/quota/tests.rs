@@ -139,9 +139,20 @@ fn an_object_that_kubernetes_deletes_may_grow_to_twice_the_limits() {
     let field = |number: u8, content: &[u8]| [&[number << 3 | 2, content.len() as u8], content].concat();
     let protobuf = |metadata: &[u8]| [b"k8s\0".to_vec(), field(2, &field(1, metadata))].concat();
     let (name, timestamp) = (field(1, b"web-0"), field(9, &[8, 1]));
-    let terminating =
-        [protobuf(&[name.clone(), timestamp].concat()), br#"{"metadata":{"deletionTimestamp":"2026"}}"#.to_vec()];
+    let of_kind = |kind: &[u8], status: &[u8]| {
+        [b"k8s\0".to_vec(), field(1, &field(2, kind)), field(2, &[field(1, &name), field(3, status)].concat())].concat()
+    };
+    let pod_with_condition =
+        |status: &[u8]| of_kind(b"Pod", &field(2, &[field(1, b"DisruptionTarget"), field(2, status)].concat()));
+    let terminating = [
+        protobuf(&[name.clone(), timestamp].concat()),
+        br#"{"metadata":{"deletionTimestamp":"2026"}}"#.to_vec(),
+        pod_with_condition(b"True"),
+        of_kind(b"Job", b""),
+    ];
     let others = [
+        pod_with_condition(b"False"),
+        of_kind(b"CronJob", b""),
         protobuf(&name),
         br#"{"metadata":{"labels":{"deletionTimestamp":"2026"}}}"#.to_vec(),
         b"k8s:enc:aescbc".to_vec(),
