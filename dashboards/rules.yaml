@@ -126,8 +126,8 @@ groups:
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: The policy file cannot be used.
-          description: '{{ $labels.instance }} keeps the last good policy: its file was changed to what cannot be read.'
+          summary: The policy file is not in force.
+          description: '{{ $labels.instance }} does not apply its policy file: it cannot be read, or another member has stored other quotas.'
           runbook_url: https://github.com/forebay/forebay/blob/main/dashboards/RUNBOOKS.md#forebaypolicystale
       - alert: ForebayQuotaNearlyUsedUp
         expr: instance_quota_prefix:forebay_quota_used:ratio >= 0.8 unless on (instance, quota) forebay_quota_enforced == 0

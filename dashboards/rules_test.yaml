@@ -127,8 +127,8 @@ tests:
         exp_alerts:
           - exp_labels: {instance: g1, job: forebay, severity: warning}
             exp_annotations:
-              summary: The policy file cannot be used.
-              description: 'g1 keeps the last good policy: its file was changed to what cannot be read.'
+              summary: The policy file is not in force.
+              description: 'g1 does not apply its policy file: it cannot be read, or another member has stored other quotas.'
               runbook_url: https://github.com/forebay/forebay/blob/main/dashboards/RUNBOOKS.md#forebaypolicystale
   - interval: 1m
     input_series:

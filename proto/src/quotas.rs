@@ -55,4 +55,21 @@ pub struct BudgetUsage {
     /// The size of all keys and values, in all revisions that are not compacted.
     #[prost(uint64, tag = "5")]
     pub uncompacted_bytes: u64,
+    /// The limits, because two policies may have quotas of one name. Older members do not send them.
+    #[prost(message, optional, tag = "6")]
+    pub hard: Option<BudgetLimits>,
+}
+
+/// The limits for the numbers of a [`BudgetUsage`].
+#[derive(Clone, Copy, PartialEq, Message)]
+pub struct BudgetLimits {
+    /// See [`BudgetUsage::objects`].
+    #[prost(uint64, optional, tag = "1")]
+    pub objects: Option<u64>,
+    /// See [`BudgetUsage::bytes`].
+    #[prost(uint64, optional, tag = "2")]
+    pub bytes: Option<u64>,
+    /// See [`BudgetUsage::uncompacted_bytes`].
+    #[prost(uint64, optional, tag = "3")]
+    pub uncompacted_bytes: Option<u64>,
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use forebay_gateway::{PolicyFile, warn_if_renamed};
-use forebay_policies::{Mode, Policy};
+use forebay_policies::{Mode, Policy, file::quotas_from_json};
 use forebay_server::Member;
 use prometheus::{IntGauge, Registry};
 use tokio::time;
@@ -11,21 +11,21 @@ use tokio::time;
 /// How often the file is read, and how soon a failure is retried.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Registers the gauge that says whether the policy file can be used. It has the name that it has in a gateway.
+/// Registers the gauge that says whether the policy file is in force. It has the name that it has in a gateway.
 pub fn register_is_current(registry: &Registry) -> prometheus::Result<IntGauge> {
-    let help = "1 if the member's quotas are those of its policy file, 0 if the file cannot be used.";
+    let help = "1 if the member's quotas are those of its policy file, 0 if the file cannot be used or the cluster has others.";
     let is_current = IntGauge::new("forebay_admission_policy_is_current", help)?;
     is_current.set(1);
     registry.register(Box::new(is_current.clone()))?;
     Ok(is_current)
 }
 
-/// Writes the file's quotas to the cluster whenever they change, or their key is deleted. Runs until it is dropped. An
-/// invalid file changes nothing.
+/// Writes the file's quotas to the cluster whenever the file changes, or their key is deleted. Runs until it is dropped.
+/// An invalid file changes nothing.
 ///
-/// Other content of the key stays, because members would overwrite each other while a new file is rolled out.
+/// Other content of the key is only reported, because members would overwrite each other while a new file is rolled out.
 pub async fn keep_in_sync(member: Member, mut file: PolicyFile, mut policy: Policy, is_current: IntGauge) {
-    let mut stored: Option<Policy> = None;
+    let (mut has_stored, mut is_file_valid, mut was_replaced) = (false, true, false);
     let mut last_error = None;
     let mut ticks = time::interval(POLL_INTERVAL);
     loop {
@@ -34,27 +34,36 @@ pub async fn keep_in_sync(member: Member, mut file: PolicyFile, mut policy: Poli
             None => {}
             Some(Ok(changed)) => {
                 warn_if_renamed(&policy, &changed);
-                policy = changed;
-                is_current.set(1);
+                (policy, has_stored, is_file_valid) = (changed, false, true);
             }
             Some(Err(error)) => {
                 tracing::error!(%error, "the policy file cannot be used; the last good quotas stay in force");
-                is_current.set(0);
+                is_file_valid = false;
             }
         }
         let (name, enforced) = (policy.stored_name(), policy.enforced_quotas());
-        if stored.as_ref() == Some(&policy) {
-            if enforced.is_empty() || !member.stored_quotas(name).is_empty() {
+        let record = member.stored_quotas(name);
+        let is_replaced =
+            has_stored && !record.is_empty() && quotas_from_json(&record).ok().as_ref() != Some(&enforced);
+        if !std::mem::replace(&mut was_replaced, is_replaced) && is_replaced {
+            tracing::warn!(
+                policy = name,
+                "the cluster enforces other quotas than this file's: another member or a gateway has stored its own"
+            );
+        }
+        is_current.set(i64::from(is_file_valid && !is_replaced));
+        if has_stored {
+            if enforced.is_empty() || !record.is_empty() {
                 continue;
             }
             tracing::warn!(policy = name, "the cluster's copy of the quotas was deleted; storing it again");
-            stored = None;
+            has_stored = false;
         }
         match member.store_quotas(name, &enforced).await {
             Ok(()) => {
                 tracing::info!(policy = name, quotas = enforced.len(), "quotas are enforced");
                 warn_about_gateway_features(name, &policy);
-                (stored, last_error) = (Some(policy.clone()), None);
+                (has_stored, last_error) = (true, None);
             }
             Err(status) if last_error.as_deref() == Some(status.message()) => {}
             Err(status) => {

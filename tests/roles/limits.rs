@@ -15,7 +15,7 @@ use forebay_proto::etcdserverpb::{
 use tokio::{io::AsyncWriteExt as _, net::TcpStream, task::JoinSet};
 use tonic::{Code, Status};
 
-use crate::role::{Role, forebay, request};
+use crate::role::{Role, forebay, replace_policy, request};
 
 /// The limit in requests a second, and the burst. The burst makes up for a machine that stops for a second.
 const RATE: f64 = 20.0;
@@ -273,6 +273,23 @@ async fn a_member_stores_its_quotas_again_when_they_are_deleted() {
     std::fs::write(dir.path().join("policy.yaml"), POLICY).unwrap();
     let member = Role::member(dir.path(), &dir.path().join("data"), "http", &["--policy=policy.yaml"]);
     delete_quotas_twice(dir.path(), &member, &member).await;
+}
+
+#[tokio::test]
+async fn a_member_reports_quotas_that_have_replaced_its_own_until_its_file_changes() {
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::write(dir.path().join("policy.yaml"), POLICY).unwrap();
+    let member = Role::member(dir.path(), &dir.path().join("data"), "http", &["--policy=policy.yaml"]);
+    let ctl = |words: &str| forebay(dir.path(), &format!("ctl --endpoints=127.0.0.1:{} {words}", member.port)).unwrap();
+    member.wait_for_log("quotas are enforced", 60).await;
+    let own = ctl("get forebay/quotas/policy --print-value-only");
+    ctl(&format!("put forebay/quotas/policy {}", own.trim().replace("few", "other")));
+    member.wait_for_page("/metrics", "forebay_admission_policy_is_current 0").await;
+    assert!(member.log_text().contains("the cluster enforces other quotas"));
+
+    replace_policy(dir.path(), &format!("{POLICY}\n# again"));
+    member.wait_until("it stores its own", async || ctl("get forebay/quotas/policy --print-value-only") == own).await;
+    member.wait_for_page("/metrics", "forebay_admission_policy_is_current 1").await;
 }
 
 #[tokio::test]

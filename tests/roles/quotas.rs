@@ -168,6 +168,32 @@ fn a_gateway_in_shadow_mode_reports_the_quotas_that_the_cluster_still_enforces()
     wait_for_report(dir, &shadowing, r#""mode":"Shadow""#);
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn the_full_quota_of_a_renamed_policy_is_shown_in_place_of_its_larger_successor() {
+    let scratch = tempfile::tempdir().unwrap();
+    let dir = scratch.path();
+    let write_named = |name: &str, objects: u32| {
+        let spec = format!("{{mode: Enforce, quotas: [{{name: small, prefix: /a/, hard: {{objects: {objects}}}}}]}}");
+        let head = "apiVersion: forebay.dev/v1beta1\nkind: TrafficPolicy";
+        replace_policy(dir, &format!("{head}\nmetadata: {{name: {name}}}\nspec: {spec}\n"));
+    };
+    write_named("old", 1);
+    let member = Role::member(dir, &dir.join("data"), "http", &["--policy=policy.yaml"]);
+    let is_stored = async |name: &str| !ctl(dir, &member, &format!("get forebay/quotas/{name}")).unwrap().is_empty();
+    let gateway = gateway(dir, "gateway", &member, "--policy=policy.yaml");
+    member.wait_until("the old quota is stored", async || is_stored("old").await).await;
+    ctl(dir, &gateway, "put /a/1 x").unwrap();
+    write_named("new", 1000);
+    member.wait_until("the new quota is stored", async || is_stored("new").await).await;
+
+    let budgets = || serde_json::from_str::<serde_json::Value>(&report(dir, &gateway)).unwrap()["budgets"].clone();
+    gateway.wait_until("one budget is shown", async || budgets().as_array().unwrap().len() == 1).await;
+    assert_eq!([&budgets()[0]["used"], &budgets()[0]["hard"]], [1, 1]);
+    member
+        .wait_for_page("/metrics", "forebay_quota_hard{prefix=\"/a/\",quota=\"small\",resource=\"objects\"} 1\n")
+        .await;
+}
+
 #[test]
 fn a_member_logs_that_its_space_quota_is_used_up() {
     let scratch = tempfile::tempdir().unwrap();

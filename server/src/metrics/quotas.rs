@@ -48,8 +48,13 @@ impl Collector for QuotaCollector {
         for (quota, prefix, resources) in budgets {
             for (resource, used, hard) in resources {
                 let labels = [quota.as_str(), prefix.as_str(), resource.name()];
-                self.used.with_label_values(&labels).set(used as f64);
-                self.hard.with_label_values(&labels).set(hard as f64);
+                let (shown_used, shown_hard) =
+                    (self.used.with_label_values(&labels), self.hard.with_label_values(&labels));
+                // Two policies may have quotas of one name. The fuller budget stands for both.
+                if used as f64 * shown_hard.get() >= shown_used.get() * hard as f64 {
+                    shown_used.set(used as f64);
+                    shown_hard.set(hard as f64);
+                }
             }
         }
         [self.used.collect(), self.hard.collect()].concat()

@@ -10,7 +10,7 @@ use forebay_policies::{
 };
 use forebay_proto::{
     etcdserverpb::{DeleteRangeRequest, InternalRaftRequest, PutRequest},
-    quotas::BudgetUsage,
+    quotas::{BudgetLimits, BudgetUsage},
 };
 use futures::future::join_all;
 use http::{HeaderMap, Method, StatusCode};
@@ -93,6 +93,11 @@ impl Member {
             objects: usage.objects,
             bytes: usage.bytes,
             uncompacted_bytes: usage.uncompacted_bytes,
+            hard: Some(BudgetLimits {
+                objects: quota.hard.objects,
+                bytes: quota.hard.bytes,
+                uncompacted_bytes: quota.hard.uncompacted_bytes,
+            }),
         })
     }
 }

@@ -208,12 +208,16 @@ fn stale_policy(facts: &Facts) -> Option<Finding> {
         current == Some(0.0) || endpoint.policy.as_ref().is_some_and(|policy| policy["current"] == false)
     };
     let endpoint = facts.endpoints.iter().find(is_stale)?;
-    let evidence =
-        format!("{} still uses an older policy: its policy file is invalid, and its log says why", endpoint.url);
-    let next = match is_member_alone(endpoint) {
-        true => facts.access.metrics(&endpoint.url, "^forebay_admission_policy_"),
-        false => facts.access.observe("policy status", "policy", &endpoint.url),
+    let (other_cause, next) = match is_member_alone(endpoint) {
+        true => (
+            ", or another member has stored other quotas",
+            facts.access.metrics(&endpoint.url, "^forebay_admission_policy_"),
+        ),
+        false => ("", facts.access.observe("policy status", "policy", &endpoint.url)),
     };
+    let url = &endpoint.url;
+    let evidence =
+        format!("{url} still uses an older policy: its policy file is invalid{other_cause}. Its log says why");
     Some(warn("policy", evidence, next))
 }
 

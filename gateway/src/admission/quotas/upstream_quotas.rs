@@ -13,13 +13,13 @@ use std::{
 use arc_swap::ArcSwap;
 use bytes::Bytes;
 use forebay_policies::{
-    Policy, Quota,
+    HardLimits, Policy, Quota,
     file::{quotas_from_json, quotas_to_json},
 };
 use forebay_proto::{
     Error,
     own_keys::QUOTA_RECORDS,
-    quotas::{HOLD, HoldRequest, HoldResponse},
+    quotas::{BudgetLimits, HOLD, HoldRequest, HoldResponse},
 };
 use tokio::time;
 use tonic::{Code, Status};
@@ -49,7 +49,7 @@ pub(crate) struct UpstreamQuotas {
 struct QuotaReport {
     /// The confirmed quotas by name, because each write looks up all of the policy's.
     quotas: HashMap<String, Quota>,
-    /// The quotas that the upstream enforces under the policy's name, although the policy enforces none.
+    /// The quotas that the upstream enforces under the policy's name, although the policy does not.
     leftover: Vec<Quota>,
     usage: Vec<BudgetUsage>,
     /// True if the upstream has responded that it takes no quotas from this gateway.
@@ -76,7 +76,7 @@ impl UpstreamQuotas {
         self.report.load().confirms(quota)
     }
 
-    /// Returns true if the upstream enforces a quota of this name, although the policy enforces none.
+    /// Returns true if the upstream enforces a quota of this name, although the policy does not.
     pub(crate) fn is_leftover(&self, name: &str) -> bool {
         self.report.load().leftover.iter().any(|quota| quota.name == name)
     }
@@ -128,7 +128,8 @@ impl UpstreamQuotas {
         let confirmed = quotas_from_json(&response.quotas).unwrap_or_default();
         let usage = usage_of(&confirmed, response);
         let own = policy.enforced_quotas();
-        let leftover = if own.is_empty() { confirmed.clone() } else { Vec::new() };
+        let is_leftover = |stored: &&Quota| own.iter().all(|quota| quota.name != stored.name);
+        let leftover = confirmed.iter().filter(is_leftover).cloned().collect();
         let quotas = own
             .into_iter()
             .filter(|quota| confirmed.contains(quota))
@@ -157,7 +158,9 @@ impl UpstreamQuotas {
 /// Returns the usage of these quotas, with one row for each limit of a budget.
 fn usage_of(quotas: &[Quota], response: &HoldResponse) -> Vec<BudgetUsage> {
     let usage = response.usage.iter().filter_map(|usage| {
-        let hard = quotas.iter().find(|quota| quota.name == usage.quota)?.hard;
+        let HardLimits { objects, bytes, uncompacted_bytes, .. } =
+            quotas.iter().find(|quota| quota.name == usage.quota)?.hard;
+        let hard = usage.hard.unwrap_or(BudgetLimits { objects, bytes, uncompacted_bytes });
         let (quota, prefix): (Arc<str>, _) = (usage.quota.as_str().into(), usage.prefix.escape_ascii().to_string());
         let row = |resource: &'static str, used: u64, hard: Option<u64>| {
             Some(BudgetUsage { quota: Arc::clone(&quota), prefix: prefix.clone(), resource, used, hard: hard? })

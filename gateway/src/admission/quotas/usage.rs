@@ -2,7 +2,7 @@
 
 use std::{
     cmp::Reverse,
-    collections::HashSet,
+    collections::{HashMap, HashSet},
     ops::ControlFlow,
     sync::{Arc, Weak},
     time::Duration,
@@ -125,17 +125,29 @@ impl Admission {
 }
 
 impl AdmissionState {
-    /// The usage of all budgets, as last counted.
+    /// The usage of all budgets, as last counted. If two versions of a quota apply, the fuller one stands for both.
     pub(crate) fn known_usage(&self, policy: &Policy) -> Vec<BudgetUsage> {
         // The gateway's own count is outdated once the upstream has taken a quota over.
         let own = policy.quotas.iter().filter(|quota| !self.upstream_quotas.holds(quota));
-        self.budgets
+        let rows = self
+            .budgets
             .usage(own)
             .into_iter()
             .chain(self.byte_counts.usage())
             .filter(|budget| !self.upstream_quotas.is_leftover(&budget.quota))
-            .chain(self.upstream_quotas.usage())
-            .collect()
+            .chain(self.upstream_quotas.usage());
+        let fill = |row: &BudgetUsage| row.used as f64 / row.hard.max(1) as f64;
+        let (mut distinct, mut positions) = (Vec::new(), HashMap::new());
+        for row in rows {
+            let position =
+                *positions.entry((row.quota.clone(), row.prefix.clone(), row.resource)).or_insert(distinct.len());
+            match distinct.get_mut(position) {
+                None => distinct.push(row),
+                Some(other) if fill(&row) > fill(other) => *other = row,
+                Some(_) => {}
+            }
+        }
+        distinct
     }
 
     /// Counts the changes that the mirror has seen by now, under the active policy.
