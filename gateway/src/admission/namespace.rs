@@ -189,9 +189,11 @@ impl ClientNamespace {
         }
         for RequestOp { request } in txn.success.iter_mut().chain(&mut txn.failure) {
             match request {
-                Some(Request::RequestRange(range)) => self.pair_in(&mut range.key, &mut range.range_end),
-                Some(Request::RequestPut(put)) => self.key_in(&mut put.key),
-                Some(Request::RequestDeleteRange(delete)) => self.pair_in(&mut delete.key, &mut delete.range_end),
+                Some(Request::RequestRange(range)) => self.required_pair_in(&mut range.key, &mut range.range_end),
+                Some(Request::RequestPut(put)) => self.required_pair_in(&mut put.key, &mut Bytes::new()),
+                Some(Request::RequestDeleteRange(delete)) => {
+                    self.required_pair_in(&mut delete.key, &mut delete.range_end);
+                }
                 Some(Request::RequestTxn(txn)) => self.txn_in(txn),
                 None => {}
             }
@@ -272,6 +274,16 @@ mod tests {
         for rpc in [Rpc::Leader, Rpc::Observe] {
             assert_eq!(rewritten(rpc, &LeaderRequest::default()).name, "/t1/");
         }
+    }
+
+    #[test]
+    fn a_delete_without_a_key_stays_invalid_in_a_txn() {
+        let txn = |range_end: &'static str| {
+            let delete = DeleteRangeRequest { range_end: range_end.into(), ..Default::default() };
+            let success = vec![RequestOp { request: Some(Request::RequestDeleteRange(delete)) }];
+            TxnRequest { success, ..Default::default() }.encode_to_vec()
+        };
+        assert_eq!(confined().rewrite_request(Rpc::Txn, txn("\0").into()).unwrap(), txn(""));
     }
 
     #[test]

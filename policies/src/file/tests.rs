@@ -480,12 +480,14 @@ fn namespaces_that_hide_or_contain_each_other_cause_warnings() {
 
 #[test]
 fn a_rule_whose_prefixes_lack_the_namespace_of_its_clients_causes_a_warning() {
+    let first = "{name: b, subjects: [CN=b], prefix: /b/}";
     for (subjects, prefix, expected) in
-        [("user=a", "/jobs/", 1), ("user=a", "/a/jobs/", 0), ("user=a, user=b", "/jobs/", 0)]
+        [("user=a", "/jobs/", 1), ("user=a", "/a/jobs/", 0), ("user=a", "/b/jobs/", 0), ("user=a, user=b", "/jobs/", 0)]
     {
         let rule =
             format!("{{name: r, matchingPrecedence: 1, match: {{subjects: [{subjects}], touching: [{prefix}]}}}}");
-        let spec = format!("{{flowRules: [{rule}], namespaces: [{{name: a, subjects: [user=a], prefix: /a/}}]}}");
+        let spec =
+            format!("{{flowRules: [{rule}], namespaces: [{first}, {{name: a, subjects: [user=a], prefix: /a/}}]}}");
         let found = warnings(&format!("apiVersion: forebay.dev/v1beta1\nkind: TrafficPolicy\nspec: {spec}"));
         assert_eq!(found.iter().filter(|text| text.contains("use no key under")).count(), expected, "{spec}");
     }

@@ -27,7 +27,8 @@ pub(super) fn check(spec: &Spec, position: &CheckPosition, findings: &mut Findin
     for (at, rule) in spec.flow_rules.iter().enumerate() {
         let Some(first) = first_covering(&PrefixSet::of_subjects(&rule.matches.subjects)) else { continue };
         let NamespaceSpec { name, prefix, .. } = &namespaces[first];
-        if rule.matches.is_outside(prefix) {
+        // Earlier namespaces may have some of the clients.
+        if namespaces[..=first].iter().all(|namespace| rule.matches.is_outside(&namespace.prefix)) {
             findings
                 .warn(
                     &position.key("flowRules").index(at).key("match"),
