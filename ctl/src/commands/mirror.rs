@@ -253,14 +253,12 @@ impl Mirror {
     /// Copies the changes from revision `next` on. Each revision is one txn, unless it has too many operations.
     async fn follow(&self, mut next: i64, mut messages: UnboundedReceiver<WatchMessage>) -> Result<(), Error> {
         let mut progress = Progress::new();
-        while let Some(message) = messages.recv().await {
+        let watch_error = loop {
+            let Some(message) = messages.recv().await else {
+                break Error::Local("watch is canceled by the server".to_owned());
+            };
             if let Some(error) = message.error {
-                if !error.is(Known::Compacted) {
-                    screen::print_error(&format!(
-                        "the watch of the source failed; unless it is restored, continue with --rev {next}"
-                    ));
-                }
-                return Err(error);
+                break error;
             }
             self.check_source(&message.response).await?;
             let revision = |event: &Event| event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
@@ -282,8 +280,13 @@ impl Mirror {
                 }
                 next += 1;
             }
+        };
+        if !watch_error.is(Known::Compacted) {
+            screen::print_error(&format!(
+                "the watch of the source failed; unless it is restored, continue with --rev {next}"
+            ));
         }
-        Err(Error::Local("watch is canceled by the server".to_owned()))
+        Err(watch_error)
     }
 
     fn operation(&self, event: &Event) -> Option<RequestOp> {
