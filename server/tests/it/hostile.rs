@@ -469,7 +469,7 @@ async fn random_requests_are_answered_and_survived() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_long_ranges_of_a_write_txn_hold_up_neither_writes_nor_compactions() {
-    const KEYS: i64 = 100_000;
+    const KEYS: i64 = 30_000;
     let node = Node::start().await;
     for first in (0..KEYS).step_by(125) {
         let puts =

@@ -21,7 +21,7 @@ use tokio::{sync::Semaphore, task::JoinError};
 const INLINE_KEYS: u64 = 10_000;
 /// A read-only txn is always evaluated on a thread for blocking work. Up to this many keys, it need not wait for its turn.
 const QUICK_TXN_KEYS: u64 = 30_000;
-/// The number of keys that all evaluations together collect at a time. Their results count against the memory limit
+/// The number of keys that the evaluations of all reads collect at a time. Their results count against the memory limit
 /// only afterwards. One list takes half of this at most, so that it does not hold up all others.
 const KEYS_AT_ONCE: u32 = 1_000_000;
 /// The most keys of a range in each queue of waiting evaluations. Larger ranges wait in one more queue.
@@ -51,6 +51,8 @@ pub fn txn_blocking_keys(txn: &TxnRequest, reader: &Reader) -> Option<u64> {
 
 /// Evaluates the ranges of a write txn, on a thread for blocking work if they are long together.
 pub async fn finish_txn(txn: AppliedTxn) -> Result<TxnResult, JoinError> {
+    /// Apart from reads, because the write is already applied, and compactions wait for its ranges.
+    static OF_WRITES: Evaluations = Evaluations::new();
     let mut visited = 0;
     for (request, RangeSize { keys, changed }) in txn.range_sizes() {
         visited += keys.min(collected_max(request)) + changed;
@@ -59,7 +61,7 @@ pub async fn finish_txn(txn: AppliedTxn) -> Result<TxnResult, JoinError> {
             break;
         }
     }
-    if visited <= INLINE_KEYS { Ok(txn.finish()) } else { evaluate_blocking(visited, || txn.finish()).await }
+    if visited <= INLINE_KEYS { Ok(txn.finish()) } else { OF_WRITES.evaluate(visited, || txn.finish()).await }
 }
 
 /// The most keys that a range collects, however many it has.
@@ -82,28 +84,51 @@ fn blocking_keys_by_size(request: &RangeRequest, size: impl FnOnce() -> RangeSiz
     (keys.min(limit).max(changed) > INLINE_KEYS).then(|| (keys + changed).min(limit))
 }
 
-/// Evaluates a range that collects about `keys` keys, on a thread for blocking work.
-///
-/// At most half of the processors do this work at a time, so that small requests are still served while many clients
-/// read large ranges. Fewer do if the ranges are very large, so that the memory does not grow with the processors.
-/// Ranges of different magnitudes take turns, so that a list does not wait behind a queue of much larger ones.
+/// Evaluates a read that collects about `keys` keys, on a thread for blocking work, when it is its turn.
 pub async fn evaluate_blocking<T: Send + 'static>(
     keys: u64,
     evaluate: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, JoinError> {
-    static KEYS: Semaphore = Semaphore::const_new(KEYS_AT_ONCE as usize);
-    static PROCESSORS: LazyLock<usize> = LazyLock::new(|| std::thread::available_parallelism().map_or(1, usize::from));
-    static QUEUES: [Semaphore; QUEUE_KEYS.len() + 1] = [const { Semaphore::const_new(TURN_KEYS as usize) }; _];
-    let queue = &QUEUES[QUEUE_KEYS.partition_point(|most| *most < keys)];
-    let turn = queue.acquire_many(keys.clamp(INLINE_KEYS, TURN_KEYS) as u32).await;
-    let permit = KEYS.acquire_many(share(keys, *PROCESSORS)).await.expect("the semaphore is never closed");
-    drop(turn);
-    tokio::task::spawn_blocking(move || {
-        // The permit is held until the evaluation ends, even if the client has gone away.
-        let _permit = permit;
-        evaluate()
-    })
-    .await
+    static OF_READS: Evaluations = Evaluations::new();
+    OF_READS.evaluate(keys, evaluate).await
+}
+
+/// Long evaluations that take turns.
+///
+/// At most half of the processors do this work at a time, so that small requests are still served while many clients
+/// read large ranges. Fewer do if the ranges are very large, so that the memory does not grow with the processors.
+/// Ranges of different magnitudes take turns, so that a list does not wait behind a queue of much larger ones.
+struct Evaluations {
+    keys: Semaphore,
+    queues: [Semaphore; QUEUE_KEYS.len() + 1],
+}
+
+impl Evaluations {
+    const fn new() -> Evaluations {
+        Evaluations {
+            keys: Semaphore::const_new(KEYS_AT_ONCE as usize),
+            queues: [const { Semaphore::const_new(TURN_KEYS as usize) }; _],
+        }
+    }
+
+    async fn evaluate<T: Send + 'static>(
+        &'static self,
+        keys: u64,
+        evaluate: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, JoinError> {
+        static PROCESSORS: LazyLock<usize> =
+            LazyLock::new(|| std::thread::available_parallelism().map_or(1, usize::from));
+        let queue = &self.queues[QUEUE_KEYS.partition_point(|most| *most < keys)];
+        let turn = queue.acquire_many(keys.clamp(INLINE_KEYS, TURN_KEYS) as u32).await;
+        let permit = self.keys.acquire_many(share(keys, *PROCESSORS)).await.expect("the semaphore is never closed");
+        drop(turn);
+        tokio::task::spawn_blocking(move || {
+            // The permit is held until the evaluation ends, even if the client has gone away.
+            let _permit = permit;
+            evaluate()
+        })
+        .await
+    }
 }
 
 /// Returns the part of [`KEYS_AT_ONCE`] that one evaluation takes.
@@ -166,6 +191,28 @@ mod tests {
             last = last.max(list.await.unwrap().unwrap());
         }
         assert!(last < 60 + 40, "{} large ones came first", last - 59);
+    }
+
+    #[tokio::test]
+    async fn the_ranges_of_a_write_txn_do_not_wait_for_reads() {
+        let mut keyspace = Keyspace::new();
+        for n in 0..=INLINE_KEYS {
+            keyspace.write().put(&n.to_be_bytes(), b"", 0);
+        }
+        let success = vec![RequestOp { request: Some(Request::RequestRange(everything())) }];
+        let applied =
+            eval::txn(&mut keyspace.write(), &|_| true, &TxnRequest { success, ..Default::default() }).unwrap();
+        keyspace.publish();
+        let (releases, reads): (Vec<_>, Vec<_>) = (0..2)
+            .map(|_| {
+                let (release, released) = std::sync::mpsc::channel::<()>();
+                (release, tokio::spawn(evaluate_blocking(u64::MAX, move || released.recv())))
+            })
+            .unzip();
+        tokio::task::yield_now().await;
+        let finished = tokio::time::timeout(std::time::Duration::from_secs(30), finish_txn(applied)).await;
+        assert!(finished.is_ok() && !reads.iter().any(|read| read.is_finished()));
+        drop(releases);
     }
 
     #[test]
