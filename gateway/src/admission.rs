@@ -51,7 +51,7 @@ pub(crate) use self::{
     quotas::QuotaLayer,
 };
 use self::{
-    charge::SettlementWaiters,
+    charge::{SettlementWaiters, WaiterLimit},
     identity::Identities,
     logins::LoginLimiter,
     memory::MemoryLimiter,
@@ -104,6 +104,8 @@ pub(crate) struct AdmissionState {
     /// Notified when another policy becomes active.
     pub(crate) policy_changed: Notify,
     settlement_waiters: SettlementWaiters,
+    /// Later pages of lists that wait for a limit. They wait long, and would leave no room for other waiters.
+    waiting_pages: WaiterLimit,
     /// A client that sends this token is the operator.
     pub(crate) admin_token: Option<AdminToken>,
     pub(crate) reporter: Reporter,
@@ -132,6 +134,7 @@ impl Admission {
             local_member: config.local_member,
             policy_changed: Notify::new(),
             settlement_waiters: SettlementWaiters::default(),
+            waiting_pages: WaiterLimit::default(),
             admin_token: config.admin_token,
             reporter: Reporter::new(config.slow_request, metrics.clone()),
             metrics,

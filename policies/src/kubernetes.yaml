@@ -25,8 +25,8 @@ spec:
         rpcs: [Range, RangeStream]
         minObjects: 5000
       priorityLevel: heartbeats
-    # For controllers that list a whole resource again and again. Two such lists of a resource may run at a time, and
-    # further ones wait.
+    # For controllers that list a whole resource again and again. Two such lists of a resource may run at a time.
+    # Further ones wait, and are then refused. Each page of a list counts by itself, so pages of 500 are not limited.
     - name: long-lists
       matchingPrecedence: 80
       match: {subjects: [CN=kube-apiserver-etcd-client, CN=kube-apiserver], rpcs: [Range, RangeStream], minObjects: 5000}

@@ -88,7 +88,7 @@ impl Charge {
             load: 0,
             is_worst_case: false,
             is_abandoned: false,
-            occupies: Occupancy::Running,
+            occupies: None,
         };
         is_free.then_some(Charge { verdict: ChargeDecision::Pass(Duration::ZERO, receipt), shadow: None })
     }
@@ -112,7 +112,8 @@ pub struct Receipt {
     load: u64,
     is_worst_case: bool,
     is_abandoned: bool,
-    occupies: Occupancy,
+    /// `None` once the slot is released.
+    occupies: Option<Occupancy>,
 }
 
 /// The kind of slot that a request holds until it is settled.
@@ -287,7 +288,7 @@ impl Accounts {
                 let Cost { load, is_worst_case, .. } = *cost;
                 ChargeDecision::Pass(
                     wait,
-                    Receipt { accounts, shadow, load, is_worst_case, is_abandoned: false, occupies },
+                    Receipt { accounts, shadow, load, is_worst_case, is_abandoned: false, occupies: Some(occupies) },
                 )
             }
         };
@@ -315,8 +316,15 @@ impl Accounts {
                 }
             }
             account.worst_cases = account.worst_cases.saturating_sub(receipt.is_worst_case.into());
-            let occupied = &mut account.occupied[receipt.occupies as usize];
-            *occupied = occupied.saturating_sub(1);
+            account.vacate(receipt.occupies);
+        }
+    }
+
+    /// Releases the concurrency of a request before it is settled.
+    pub fn release(&mut self, receipt: &mut Receipt) {
+        let occupies = receipt.occupies.take();
+        for key in receipt.accounts.into_iter().chain(receipt.shadow).flatten() {
+            self.accounts.entry(key).and_modify(|account| account.vacate(occupies));
         }
     }
 
@@ -532,6 +540,12 @@ impl ChargeRequest<'_> {
 impl Account {
     fn new(now: Instant) -> Account {
         Account { requests: Bucket::new(now), load: Bucket::new(now), occupied: [0; 4], worst_cases: 0 }
+    }
+
+    fn vacate(&mut self, slot: Option<Occupancy>) {
+        if let Some(slot) = slot {
+            self.occupied[slot as usize] = self.occupied[slot as usize].saturating_sub(1);
+        }
     }
 
     fn is_idle(&self, now: Instant) -> bool {

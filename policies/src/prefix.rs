@@ -72,8 +72,7 @@ pub fn of_range(range: &KeyRange) -> Option<&[u8]> {
     match range {
         KeyRange::Key(_) => None,
         KeyRange::Range(start, end) => (end[..] == end_of(start)?[..]).then_some(start),
-        // No key is empty, so clients ask for all keys from a zero byte on.
-        KeyRange::From(start) => matches!(start[..], [] | [0]).then_some(b""),
+        KeyRange::From(start) => start.is_empty().then_some(start),
     }
 }
 

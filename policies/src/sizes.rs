@@ -46,7 +46,7 @@ impl SizeEstimates {
         self.clock += 1;
         for keys in request.keys {
             let (count, mut object_bytes) =
-                self.count_and_size(keys).or_else(|| self.count_and_size(&prefix::range(listed_prefix(keys)?)))?;
+                self.count_and_size(keys).or_else(|| self.of_later_page(keys, request.limit))?;
             largest = largest.max(object_bytes);
             if object_bytes == 0 && !matches!(keys, KeyRange::Key(_)) {
                 // The objects were only counted so far.
@@ -70,6 +70,12 @@ impl SizeEstimates {
             _ => known.objects_in_part.or(known.objects)?,
         };
         Some((count, known.object_bytes))
+    }
+
+    /// Like [`Self::count_and_size`], from the first page of a list. Its count may be old, so the page counts as full.
+    fn of_later_page(&mut self, page: &KeyRange, limit: u64) -> Option<(u64, u64)> {
+        let (count, object_bytes) = self.count_and_size(&whole_list(page).filter(|_| limit > 0)?)?;
+        Some((count.max(limit), object_bytes))
     }
 
     /// Learns from the response to a read of one range. `count` is the count in the response, which a limit does not
@@ -147,12 +153,14 @@ fn storage_prefix(keys: &KeyRange) -> Option<&[u8]> {
     }
 }
 
-/// The prefix whose list has this range as a later page: the range begins under it, and ends with it.
-fn listed_prefix(keys: &KeyRange) -> Option<&[u8]> {
-    match keys {
+/// The range of the list of which this one may be a later page: all keys, or the prefix with which it ends.
+fn whole_list(page: &KeyRange) -> Option<KeyRange> {
+    match page {
         KeyRange::Key(_) => None,
-        KeyRange::Range(start, end) => start.get(..end.len()).filter(|prefix| prefix_end(prefix) == end),
-        KeyRange::From(_) => Some(b""),
+        KeyRange::Range(start, end) => {
+            start.get(..end.len()).filter(|prefix| prefix_end(prefix) == end).map(prefix::range)
+        }
+        KeyRange::From(_) => Some(KeyRange::From("\0".into())),
     }
 }
 
@@ -218,11 +226,16 @@ mod tests {
         for (start, next, end) in [("/app", "/app/m", "/apq"), ("app", "app/m", "apq"), ("\0", "/app/m", "\0")] {
             let mut sizes = SizeEstimates::new(10);
             let [all, rest] = [start, next].map(|key| [KeyRange::new(key.into(), end.into())]);
-            let first = Request { limit: 10, ..read(&client, &all) };
-            assert_eq!(sizes.expected(&read(&client, &rest)), None);
-            sizes.learn(&first, ActualCost { objects: 10, bytes: 1_000 }, Some(50));
-            assert_eq!(sizes.expected(&read(&client, &rest)), Some(ExpectedObjects { objects: 50, object_bytes: 100 }));
-            assert_eq!(sizes.expected(&read(&client, &[KeyRange::Range("/app/m".into(), "/aqq".into())])), None);
+            let wider = [KeyRange::Range("/app/m".into(), "/aqq".into())];
+            let page = |keys, limit| Request { limit, ..read(&client, keys) };
+            assert_eq!(sizes.expected(&page(&rest, 10)), None);
+            sizes.learn(&page(&all, 10), ActualCost { objects: 10, bytes: 1_000 }, Some(50));
+            let expected = |objects| Some(ExpectedObjects { objects, object_bytes: 100 });
+            assert_eq!(
+                [10, 900, 0].map(|limit| sizes.expected(&page(&rest, limit))),
+                [expected(50), expected(900), None]
+            );
+            assert_eq!(sizes.expected(&page(&wider, 10)), None);
         }
     }
 

@@ -5,4 +5,5 @@
 pub mod db_values;
 pub mod disk_threads;
 pub mod range;
+pub mod unread;
 pub mod watch;

@@ -5,7 +5,6 @@
 //! memory is a pointer for each key; the records belong to the keyspace.
 
 mod evaluation;
-mod unread;
 
 use std::{
     pin::Pin,
@@ -36,11 +35,11 @@ use forebay_edge::{
     listener::{MemoryExhausted, MemoryPermit, RequestMemory},
 };
 
-pub use self::{
-    evaluation::{blocking_keys, evaluate_blocking, finish_txn, txn_blocking_keys},
+pub use self::evaluation::{blocking_keys, evaluate_blocking, finish_txn, txn_blocking_keys};
+use crate::{
+    disk_threads::{self, DiskWork},
     unread::end_if_unread,
 };
-use crate::disk_threads::{self, DiskWork};
 
 /// The field of `RangeResponse` that holds the keys.
 const KVS: u8 = 2;

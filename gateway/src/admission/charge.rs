@@ -16,8 +16,8 @@ use tokio::{
 use super::{AdmissionState, list_wait_limit, wait_limit};
 use crate::{clock::now, request::admitted::AdmittedRequest};
 
-/// Requests that may wait at once for other requests to end. Every end wakes all of them, so their number must be
-/// small.
+/// Requests of one kind that may wait at once. The end of a request wakes all that wait for one, so their number must
+/// be small.
 const WAITERS_MAX: usize = 1_000;
 /// Above [`WAITERS_MAX`], a flow may still have this many waiters, so that one client cannot keep all others out.
 const FLOW_WAITERS_MIN: usize = 32;
@@ -27,47 +27,45 @@ const ALL_WAITERS_MAX: usize = 2_000;
 impl AdmissionState {
     /// Charges a request. If the end of another request may make room for it, this waits for that end.
     ///
-    /// A later page of a list waits longer for a rate than other requests. After a refusal its client would begin the
-    /// list again, and never get further. The page is not charged meanwhile, so it holds up no other request.
+    /// A later page of a list waits longer than other requests, also for a rate. After a refusal its client would begin
+    /// the list again, and never get further. The page is not charged meanwhile, so other requests of its flow can pass.
     pub(super) async fn charge(&self, began: Instant, admitted: &AdmittedRequest, deadline: Option<Instant>) -> Charge {
         let (mut now, wait_max) = (began, wait_limit(began, deadline));
         let AdmittedRequest { class, cost, .. } = admitted;
         let (policy, request) = (&admitted.policy.policy, admitted.request());
         let is_later_page = is_later_page(admitted);
-        let until = now + wait_max.min(policy.level(class.level).max_wait);
+        let (until, waiters) = match is_later_page {
+            true => (began + list_wait_limit(began, deadline), &self.waiting_pages),
+            false => (began + wait_max.min(policy.level(class.level).max_wait), &self.settlement_waiters.limit),
+        };
         loop {
             let ended = self.settlement_waiters.ended.notified();
             let wait_max = if is_later_page { wait_max } else { wait_max.saturating_sub(now - began) };
             let charge = self.accounts.lock().charge(now.into_std(), policy, class, &request, cost, wait_max);
+            let join = || waiters.try_join(policy.flow(class.rule, &request));
             match charge.verdict {
                 ChargeDecision::Refuse(refusal) if refusal.awaits_settlement && now < until => {
-                    let flow = policy.flow(class.rule, &request);
-                    let Some(_waiter) = self.settlement_waiters.try_join(flow) else { return charge };
+                    let Some(_waiter) = join() else { return charge };
                     // Load comes back by itself, too.
                     let refilled = refusal.retry_after.filter(|_| refusal.limit == Limit::Load);
                     let _ =
                         time::timeout_at(refilled.map_or(until, |after| until.min(now + after)), ended).boxed().await;
-                    now = Instant::now();
                 }
                 ChargeDecision::Refuse(LimitRefusal {
                     rule,
                     limit: Limit::Load | Limit::Requests,
                     retry_after: Some(after),
                     ..
-                }) if is_later_page
-                    && policy.rule(rule).on_limit != OnLimit::Reject
-                    && now - began + after <= list_wait_limit(began, deadline) =>
-                {
-                    let flow = policy.flow(class.rule, &request);
-                    let Some(_waiter) = self.settlement_waiters.try_join(flow) else { return charge };
+                }) if is_later_page && policy.rule(rule).on_limit != OnLimit::Reject && now + after <= until => {
+                    let Some(_waiter) = join() else { return charge };
                     time::sleep(after).boxed().await;
-                    now = Instant::now();
                 }
                 _ => {
                     admitted.waits.rate(now - began);
                     return charge;
                 }
             }
+            now = Instant::now();
         }
     }
 
@@ -88,6 +86,19 @@ fn is_later_page(admitted: &AdmittedRequest) -> bool {
 #[derive(Default)]
 pub(super) struct SettlementWaiters {
     ended: Notify,
+    limit: WaiterLimit,
+}
+
+impl SettlementWaiters {
+    /// Wakes all waiters. Call this when a request ends that counted towards a limit.
+    pub(super) fn wake(&self) {
+        self.ended.notify_waiters();
+    }
+}
+
+/// Limits the number of waiting requests of one kind.
+#[derive(Default)]
+pub(super) struct WaiterLimit {
     counts: Mutex<WaiterCounts>,
 }
 
@@ -97,13 +108,8 @@ struct WaiterCounts {
     by_flow: HashMap<u64, usize>,
 }
 
-impl SettlementWaiters {
-    /// Wakes all waiters. Call this when a request ends that counted towards a limit.
-    pub(super) fn wake(&self) {
-        self.ended.notify_waiters();
-    }
-
-    fn try_join(&self, flow: u64) -> Option<SettlementWaiter<'_>> {
+impl WaiterLimit {
+    fn try_join(&self, flow: u64) -> Option<CountedWaiter<'_>> {
         let mut counts = self.counts.lock();
         let is_light = counts.by_flow.get(&flow).is_none_or(|count| *count < FLOW_WAITERS_MIN);
         if counts.total >= if is_light { ALL_WAITERS_MAX } else { WAITERS_MAX } {
@@ -111,17 +117,17 @@ impl SettlementWaiters {
         }
         counts.total += 1;
         *counts.by_flow.entry(flow).or_default() += 1;
-        Some(SettlementWaiter { counts: &self.counts, flow })
+        Some(CountedWaiter { counts: &self.counts, flow })
     }
 }
 
 /// Counts a waiting request until it is dropped.
-struct SettlementWaiter<'a> {
+struct CountedWaiter<'a> {
     counts: &'a Mutex<WaiterCounts>,
     flow: u64,
 }
 
-impl Drop for SettlementWaiter<'_> {
+impl Drop for CountedWaiter<'_> {
     fn drop(&mut self) {
         let mut counts = self.counts.lock();
         counts.total -= 1;

@@ -1,21 +1,28 @@
 //! Estimates how many objects a request covers, and how large they are.
 
+use std::slice;
+
+use forebay_keyspace::{RangeSize, mirror::MirrorReader};
 use forebay_policies::{ActualCost, ExpectedObjects, Request, Rpc, ScannedObjects};
 use forebay_proto::KeyRange;
 
 use super::AdmissionState;
 use crate::request::{admitted::AdmittedRequest, summary::RequestSummary};
 
+/// The most keys that are read for a count at a past revision. It runs before any limit applies to the request.
+const COUNTED_KEYS_MAX: u64 = 10_000;
+
 impl AdmissionState {
     /// Counts the objects if it can, and takes all else from earlier responses. Returns `None` if the number is
     /// unknown.
     pub(crate) fn expected(&self, request: &Request<'_>, summary: Option<&RequestSummary>) -> Option<ExpectedObjects> {
         let learned = self.sizes.lock().expected(request);
-        let is_past = summary.and_then(|summary| summary.range).is_some_and(|range| range.revision > 0);
-        if is_past || request.has_only_single_keys() {
-            return learned;
-        }
-        let counted = self.current_count(request.keys).map(|objects| ExpectedObjects::counted(objects, learned));
+        let count = match (summary.and_then(|summary| summary.range), request.keys) {
+            _ if request.has_only_single_keys() => return learned,
+            (Some(range), [keys]) if range.revision > 0 => self.past_count(keys, range.revision),
+            _ => self.current_count(request.keys),
+        };
+        let counted = count.map(|objects| ExpectedObjects::counted(objects, learned));
         let only_deletes_ranges = request.rpc == Rpc::Txn && summary.is_some_and(|txn| txn.txn_ranges.is_empty());
         if only_deletes_ranges { Some(ExpectedObjects::deleted(counted.or(learned))) } else { counted.or(learned) }
     }
@@ -54,12 +61,25 @@ impl AdmissionState {
         if let Some(member) = &self.local_member {
             return member.count_keys(ranges);
         }
+        self.counting_mirror(ranges)?.view().evaluate(|snapshot| Ok(snapshot.count_now(ranges))).ok()
+    }
+
+    /// Counts the keys that a range had at a revision, if the mirror has that. After many creates and deletes, this
+    /// returns an upper bound, because the count would take long.
+    fn past_count(&self, range: &KeyRange, revision: i64) -> Option<u64> {
+        let mirror = self.counting_mirror(slice::from_ref(range)).filter(|mirror| revision >= mirror.floor())?;
+        let RangeSize { keys, changed } = mirror.keyspace().range_size(range, revision);
+        if changed > COUNTED_KEYS_MAX {
+            return Some(keys + changed);
+        }
+        mirror.view().evaluate(|snapshot| Ok(snapshot.count(range, revision.min(snapshot.revision())) as u64)).ok()
+    }
+
+    /// Returns the mirror, if predictions may use its counts of these ranges.
+    fn counting_mirror(&self, ranges: &[KeyRange]) -> Option<MirrorReader> {
         // With auth, a refusal would tell a client how many keys there are in a range that it may not read.
         self.gateway_client.get().filter(|own| !own.has_user())?;
         let mirror = self.byte_counts.mirror()?;
-        if !ranges.iter().all(|range| mirror.reader().ranges().covers(range)) {
-            return None;
-        }
-        mirror.reader().view().evaluate(|snapshot| Ok(snapshot.count_now(ranges))).ok()
+        ranges.iter().all(|range| mirror.reader().ranges().covers(range)).then(|| mirror.reader().clone())
     }
 }

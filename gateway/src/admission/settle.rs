@@ -6,12 +6,14 @@ use std::{
     pin::Pin,
     sync::Arc,
     task::{Context, Poll},
+    time::Duration,
 };
 
 use bytes::Bytes;
 use forebay_edge::{Body, BoxError, Response, grpc};
 use forebay_policies::{ActualCost, Cost, Receipt, Request, Rpc, ScannedObjects, Work};
 use forebay_proto::Error;
+use forebay_services::unread::on_unread;
 use http::HeaderMap;
 use http_body::{Frame, SizeHint};
 use tokio::{sync::OwnedSemaphorePermit, time::Instant};
@@ -35,6 +37,9 @@ use crate::{
 
 /// The assumed speed at which the upstream reads: 500 MB/s.
 const UPSTREAM_BYTES_PER_MICROSECOND: u64 = 500;
+/// How long a response that its client does not read counts towards `concurrency`. A frozen client would otherwise
+/// keep the other clients of its flow out until its connection ends, which can take hours.
+const UNREAD_SLOT_MAX: Duration = Duration::from_secs(10);
 
 /// An admitted call and the permits that it holds. Dropping it settles the call, whatever its outcome.
 ///
@@ -149,10 +154,14 @@ impl<'s> AdmittedCall<&'s AdmissionState> {
             return response;
         }
         let (rpc, namespace) = (self.admitted.rpc, self.namespace.take());
+        let rule = self.admitted.policy.policy.rule(self.admitted.class.rule);
+        let has_slot = rpc.answers_objects() && rule.limits.concurrency.or(rule.total.concurrency).is_some();
         let admitted_call = Some(self.into_owned(admission));
-        response
-            .map(|inner| rewrite_response_body(namespace, rpc, Body::new(SettlingBody { inner, admitted_call })))
-            .into()
+        let settling = |inner| match (SettlingBody { inner, admitted_call }, has_slot) {
+            (body, true) => on_unread(body, UNREAD_SLOT_MAX, SettlingBody::release_slot),
+            (body, false) => Body::new(body),
+        };
+        response.map(|inner| rewrite_response_body(namespace, rpc, settling(inner))).into()
     }
 }
 
@@ -296,6 +305,15 @@ struct SettlingBody {
     inner: Body,
     /// Dropped with the trailers, because the body itself may be kept for much longer.
     admitted_call: Option<Box<AdmittedCall>>,
+}
+
+impl SettlingBody {
+    fn release_slot(&mut self) {
+        if let Some(AdmittedCall { shared, receipt: Some(receipt), .. }) = self.admitted_call.as_deref_mut() {
+            shared.accounts.lock().release(receipt);
+            shared.settlement_waiters.wake();
+        }
+    }
 }
 
 impl http_body::Body for SettlingBody {

@@ -156,7 +156,7 @@ pub(super) async fn range(
                 Ok(chunk)
             });
             let response = range::respond_stream(chunks, move || header(&state), at_once, memory);
-            ReadOutcome::answered(response.map(range::end_if_unread))
+            ReadOutcome::answered(response.map(forebay_services::unread::end_if_unread))
         }
         Err(MirrorReadError::Outside { .. }) => ReadOutcome::Pass(call, MirrorOutcome::Window),
         Err(MirrorReadError::Unmirrored) => ReadOutcome::Pass(call, MirrorOutcome::Uncovered),

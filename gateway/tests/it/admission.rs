@@ -340,6 +340,33 @@ async fn a_later_page_of_a_list_waits_longer_for_the_rate_than_other_requests() 
 }
 
 #[tokio::test(start_paused = true)]
+async fn pages_that_wait_for_a_rate_keep_neither_themselves_nor_others_from_waiting_for_concurrency() {
+    let rules = "  flowRules:
+    - {name: pages, matchingPrecedence: 1, mode: Enforce, match: {rpcs: [Range]},
+       limits: {requests: 12/m, burst: 2, concurrency: 1}}
+    - {name: puts, matchingPrecedence: 2, mode: Enforce, match: {}, limits: {concurrency: 1}}";
+    let setup = Setup::new(Store::new(30, 10, Duration::from_millis(10)), policy(rules));
+    let page = || RangeRequest { limit: 10, revision: 5, ..list() }.encode_to_vec();
+    let pages = |count| join_all((0..count).map(|_| setup.call(from("10.0.0.1", request(RANGE, page())))));
+    assert!(pages(6).await.iter().all(|answer| answer.status().0 == 0));
+
+    let puts = async {
+        tokio::time::sleep(Duration::from_secs(3)).await;
+        join_all((0..100).map(|_| setup.call(from("10.0.0.2", put("/r/a", 1))))).await
+    };
+    assert!(tokio::join!(pages(1100), puts).1.iter().all(|answer| answer.status().0 == 0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_later_page_of_a_list_waits_longer_for_concurrency_than_a_first_one() {
+    let rules = "  flowRules: [{name: one, matchingPrecedence: 1, mode: Enforce, match: {}, limits: {concurrency: 1}}]";
+    let setup = Setup::new(Store::new(30, 10, Duration::from_secs(3)), policy(rules));
+    let page = |revision| request(RANGE, RangeRequest { limit: 10, revision, ..list() }.encode_to_vec());
+    let answers = join_all([0, 0, 5].map(|revision| setup.call(from("10.0.0.1", page(revision))))).await;
+    assert_eq!(answers.iter().map(|answer| answer.status().0).collect::<Vec<_>>(), [0, EXHAUSTED, 0]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_rule_in_shadow_mode_counts_and_refuses_nobody() {
     let setup = Setup::new(Store::default(), policy(FIVE_A_SECOND).shadowed());
     for _ in 0..20 {

@@ -236,6 +236,36 @@ async fn txns_that_compare_many_objects_take_turns_without_a_policy() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_list_at_a_past_revision_has_the_objects_that_the_mirror_had_then() {
+    let setup = limited_to("{objects: 50}", Some(MirrorConfig::default()));
+    setup.serving().await;
+    let deletes: Vec<i64> = (0..100).map(|number| setup.etcd.delete(&format!("/q/{number}"))).collect();
+    setup.get("/q/0").await;
+    let list = async |revision| {
+        let list = pb::RangeRequest { range_end: "/q0".into(), revision, ..get("/q/") };
+        setup.range(&list, None).await.map(|response| response.kvs.len()).map_err(|(code, _)| code)
+    };
+    assert_eq!([list(deletes[49]).await, list(deletes[99]).await, list(deletes[48]).await], [Ok(50), Ok(0), Err(8)]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_list_that_its_client_does_not_read_leaves_its_concurrency_to_others() {
+    let setup = limited_to("{concurrency: 1}", Some(MirrorConfig::default()));
+    setup.etcd.put_all((100..1_000).map(|number| format!("/q/{number}")), &"v".repeat(1_000));
+    setup.serving().await;
+    let list = pb::RangeRequest { range_end: "/q0".into(), ..get("/q/") };
+    let unread = async || setup.api.call(request("/etcdserverpb.KV/Range", list.encode_to_vec())).await;
+    let frozen = unread().await;
+    assert_eq!(setup.range(&list, None).await.expect_err("the slot is taken").0, 8);
+    tokio::time::sleep(Duration::from_secs(7)).await;
+    assert_eq!(setup.range(&list, None).await.expect("the slot becomes free").kvs.len(), 1_000);
+
+    let _running = unread().await;
+    assert_eq!(crate::client::collect(frozen).await.status().0, 0);
+    assert_eq!(setup.range(&list, None).await.expect_err("a slot is released only once").0, 8);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_sorted_range_corrects_the_count_of_an_earlier_list() {
     use pb::range_request::{SortOrder, SortTarget};
     let setup = limited_to("{objects: 50}", None);

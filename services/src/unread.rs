@@ -1,7 +1,4 @@
-//! Ends long responses that their clients have stopped reading.
-//!
-//! A response refers to the records of its result. No budget counts those, because they belong to the keyspace. But
-//! when its keys are replaced and compacted, each frozen client would keep another copy of the list in memory.
+//! Notices responses that their clients have stopped reading.
 
 use std::{
     pin::Pin,
@@ -11,7 +8,8 @@ use std::{
 };
 
 use bytes::Bytes;
-use forebay_edge::{Body, BoxError, grpc};
+use forebay_edge::{Body, BoxError};
+use futures::stream;
 use http_body::Frame;
 use parking_lot::Mutex;
 use tokio::time::{self, Instant};
@@ -23,63 +21,68 @@ const UNREAD_MAX: Duration = Duration::from_secs(300);
 
 /// Drops the body when its client has read nothing for five minutes. If the client reads on, it gets UNAVAILABLE.
 /// Inside a message, Go's and Rust's clients report an unexpected end instead.
+///
+/// A response refers to the records of its result. No budget counts those, because they belong to the keyspace. But
+/// when its keys are replaced and compacted, each frozen client would keep another copy of the list in memory.
 pub fn end_if_unread(body: Body) -> Body {
-    let state = Arc::new(Mutex::new(ReadState { body: Some(body), unread_since: Some(Instant::now()) }));
-    let timer = AbortOnDropHandle::new(tokio::spawn(drop_when_unread(Arc::downgrade(&state))));
-    Body::new(WatchedBody { state, has_failed: false, _timer: timer })
+    on_unread(body, UNREAD_MAX, |body| {
+        let status = Status::unavailable("etcdserver: the response was not read for five minutes");
+        *body = Body::grpc_stream(stream::iter([Err(status)]));
+    })
 }
 
-struct ReadState {
-    /// `None` once the body was dropped.
-    body: Option<Body>,
+/// Calls `act` with the body when its client has read nothing for the time `limit`.
+pub fn on_unread<B>(body: B, limit: Duration, act: fn(&mut B)) -> Body
+where
+    B: http_body::Body<Data = Bytes, Error = BoxError> + Unpin + Send + 'static,
+{
+    let state = Arc::new(Mutex::new(ReadState { body, unread_since: Some(Instant::now()) }));
+    let timer = AbortOnDropHandle::new(tokio::spawn(act_when_unread(Arc::downgrade(&state), limit, act)));
+    Body::new(WatchedBody { state, _timer: timer })
+}
+
+struct ReadState<B> {
+    body: B,
     /// When the client got the last frame. `None` while the client waits for the next one.
     unread_since: Option<Instant>,
 }
 
 /// Runs in a task, because a body is not polled while its client does not read.
-async fn drop_when_unread(state: Weak<Mutex<ReadState>>) {
+async fn act_when_unread<B>(state: Weak<Mutex<ReadState<B>>>, limit: Duration, act: fn(&mut B)) {
     while let Some(since) = state.upgrade().map(|state| state.lock().unread_since) {
-        time::sleep_until(since.unwrap_or_else(Instant::now) + UNREAD_MAX).await;
+        time::sleep_until(since.unwrap_or_else(Instant::now) + limit).await;
         let Some(state) = state.upgrade() else { return };
         let mut state = state.lock();
         if since.is_some() && state.unread_since == since {
-            state.body = None;
-            return;
+            return act(&mut state.body);
         }
     }
 }
 
-struct WatchedBody {
-    state: Arc<Mutex<ReadState>>,
-    has_failed: bool,
+struct WatchedBody<B> {
+    state: Arc<Mutex<ReadState<B>>>,
     _timer: AbortOnDropHandle<()>,
 }
 
-impl http_body::Body for WatchedBody {
-    type Data = Bytes;
-    type Error = BoxError;
+impl<B: http_body::Body + Unpin> http_body::Body for WatchedBody<B> {
+    type Data = B::Data;
+    type Error = B::Error;
 
-    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
-        let WatchedBody { state, has_failed, .. } = self.get_mut();
-        let mut state = state.lock();
-        let Some(body) = &mut state.body else {
-            let status = Status::unavailable("etcdserver: the response was not read for five minutes");
-            let is_first = !std::mem::replace(has_failed, true);
-            return Poll::Ready(is_first.then(|| Ok(Frame::trailers(grpc::trailers(&status)))));
-        };
-        let polled = Pin::new(body).poll_frame(cx);
+    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<B::Data>, B::Error>>> {
+        let mut state = self.state.lock();
+        let polled = Pin::new(&mut state.body).poll_frame(cx);
         state.unread_since = polled.is_ready().then(Instant::now);
         polled
     }
 
     fn is_end_stream(&self) -> bool {
-        self.state.lock().body.as_ref().map_or(self.has_failed, Body::is_end_stream)
+        self.state.lock().body.is_end_stream()
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use futures::{StreamExt as _, stream};
+    use futures::StreamExt as _;
     use http_body_util::BodyExt as _;
 
     use super::*;
