@@ -43,15 +43,16 @@ pub async fn keep_in_sync(member: Member, mut file: PolicyFile, mut policy: Poli
         }
         let (name, enforced) = (policy.stored_name(), policy.enforced_quotas());
         let record = member.stored_quotas(name);
-        let is_replaced =
-            has_stored && !record.is_empty() && quotas_from_json(&record).ok().as_ref() != Some(&enforced);
+        let differs = !record.is_empty() && quotas_from_json(&record).ok().as_ref() != Some(&enforced);
+        let is_replaced = has_stored && differs;
         if !std::mem::replace(&mut was_replaced, is_replaced) && is_replaced {
             tracing::warn!(
                 policy = name,
                 "the cluster enforces other quotas than this file's: another member or a gateway has stored its own"
             );
         }
-        is_current.set(i64::from(is_file_valid && !is_replaced));
+        let is_outdated = is_replaced || differs && last_error.is_some();
+        is_current.set(i64::from(is_file_valid && !is_outdated));
         if has_stored {
             if enforced.is_empty() || !record.is_empty() {
                 continue;

@@ -2,10 +2,11 @@
 
 use std::{
     collections::{HashMap, hash_map::Entry},
+    sync::Arc,
     time::Duration,
 };
 
-use forebay_policies::{Charge, ChargeDecision, Limit, LimitRefusal, OnLimit};
+use forebay_policies::{Charge, ChargeDecision, Limit, LimitRefusal, OnLimit, Policy};
 use futures::FutureExt as _;
 use parking_lot::Mutex;
 use tokio::{
@@ -23,49 +24,64 @@ const WAITERS_MAX: usize = 1_000;
 const FLOW_WAITERS_MIN: usize = 32;
 /// The limit of waiters, including those that [`FLOW_WAITERS_MIN`] allows.
 const ALL_WAITERS_MAX: usize = 2_000;
+/// The pause between two attempts of a page that waits for other requests. An attempt may end at once.
+const ATTEMPT_PAUSE: Duration = Duration::from_millis(100);
 
 impl AdmissionState {
     /// Charges a request. If the end of another request may make room for it, this waits for that end.
     ///
-    /// A later page of a list waits longer than other requests, also for a rate. After a refusal its client would begin
-    /// the list again, and never get further. The page is not charged meanwhile, so other requests of its flow can pass.
+    /// A later page of a list gets more than one attempt, because after a refusal its client would begin the list
+    /// again, and never get further. Each attempt begins at the end of the line, so that other requests keep their chance.
     pub(super) async fn charge(&self, began: Instant, admitted: &AdmittedRequest, deadline: Option<Instant>) -> Charge {
-        let (mut now, wait_max) = (began, wait_limit(began, deadline));
+        let wait_max = wait_limit(began, deadline);
+        let mut charge = self.try_charge(began, admitted, wait_max, &self.settlement_waiters.limit).await;
+        if !is_later_page(admitted) {
+            return charge;
+        }
+        let (policy, until) = (&admitted.policy.policy, began + list_wait_limit(began, deadline));
+        while let ChargeDecision::Refuse(refusal) = charge.verdict
+            && let Some(pause) = pause_after(policy, &refusal).filter(|pause| Instant::now() + *pause < until)
+            && let Some(waiter) = self.waiting_pages.try_join(policy.flow(admitted.class.rule, &admitted.request()))
+            // Under old limits, the page might never pass.
+            && Arc::ptr_eq(&admitted.policy, &self.active_policy.load())
+        {
+            time::sleep(pause).boxed().await;
+            admitted.waits.rate(pause);
+            drop(waiter);
+            charge = self.try_charge(Instant::now(), admitted, wait_max, &self.waiting_pages).await;
+        }
+        charge
+    }
+
+    async fn try_charge(
+        &self,
+        began: Instant,
+        admitted: &AdmittedRequest,
+        wait_max: Duration,
+        waiters: &WaiterLimit,
+    ) -> Charge {
+        let mut now = began;
         let AdmittedRequest { class, cost, .. } = admitted;
         let (policy, request) = (&admitted.policy.policy, admitted.request());
-        let is_later_page = is_later_page(admitted);
-        let (until, waiters) = match is_later_page {
-            true => (began + list_wait_limit(began, deadline), &self.waiting_pages),
-            false => (began + wait_max.min(policy.level(class.level).max_wait), &self.settlement_waiters.limit),
-        };
+        let until = now + wait_max.min(policy.level(class.level).max_wait);
         loop {
             let ended = self.settlement_waiters.ended.notified();
-            let wait_max = if is_later_page { wait_max } else { wait_max.saturating_sub(now - began) };
+            let wait_max = wait_max.saturating_sub(now - began);
             let charge = self.accounts.lock().charge(now.into_std(), policy, class, &request, cost, wait_max);
-            let join = || waiters.try_join(policy.flow(class.rule, &request));
             match charge.verdict {
                 ChargeDecision::Refuse(refusal) if refusal.awaits_settlement && now < until => {
-                    let Some(_waiter) = join() else { return charge };
+                    let Some(_waiter) = waiters.try_join(policy.flow(class.rule, &request)) else { return charge };
                     // Load comes back by itself, too.
                     let refilled = refusal.retry_after.filter(|_| refusal.limit == Limit::Load);
                     let _ =
                         time::timeout_at(refilled.map_or(until, |after| until.min(now + after)), ended).boxed().await;
-                }
-                ChargeDecision::Refuse(LimitRefusal {
-                    rule,
-                    limit: Limit::Load | Limit::Requests,
-                    retry_after: Some(after),
-                    ..
-                }) if is_later_page && policy.rule(rule).on_limit != OnLimit::Reject && now + after <= until => {
-                    let Some(_waiter) = join() else { return charge };
-                    time::sleep(after).boxed().await;
+                    now = Instant::now();
                 }
                 _ => {
                     admitted.waits.rate(now - began);
                     return charge;
                 }
             }
-            now = Instant::now();
         }
     }
 
@@ -80,6 +96,16 @@ impl AdmissionState {
 fn is_later_page(admitted: &AdmittedRequest) -> bool {
     let range = admitted.summary.as_ref().and_then(|summary| summary.range);
     range.is_some_and(|range| range.plain && range.limit > 0 && range.revision > 0)
+}
+
+/// Returns the pause before the next attempt of a later page, or `None` if the refusal is final.
+fn pause_after(policy: &Policy, refusal: &LimitRefusal) -> Option<Duration> {
+    match refusal.limit {
+        _ if policy.rule(refusal.rule).on_limit == OnLimit::Reject => None,
+        _ if refusal.awaits_settlement => Some(ATTEMPT_PAUSE),
+        Limit::Load | Limit::Requests => refusal.retry_after,
+        _ => None,
+    }
 }
 
 /// The requests that wait for other requests to be settled.

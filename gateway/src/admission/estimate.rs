@@ -2,7 +2,7 @@
 
 use std::slice;
 
-use forebay_keyspace::{RangeSize, mirror::MirrorReader};
+use forebay_keyspace::mirror::MirrorReader;
 use forebay_policies::{ActualCost, ExpectedObjects, Request, Rpc, ScannedObjects};
 use forebay_proto::KeyRange;
 
@@ -64,13 +64,12 @@ impl AdmissionState {
         self.counting_mirror(ranges)?.view().evaluate(|snapshot| Ok(snapshot.count_now(ranges))).ok()
     }
 
-    /// Counts the keys that a range had at a revision, if the mirror has that. After many creates and deletes, this
-    /// returns an upper bound, because the count would take long.
+    /// Counts the keys that a range had at a revision, if the mirror has that. Returns `None` after many creates and
+    /// deletes, because the count would take long.
     fn past_count(&self, range: &KeyRange, revision: i64) -> Option<u64> {
         let mirror = self.counting_mirror(slice::from_ref(range)).filter(|mirror| revision >= mirror.floor())?;
-        let RangeSize { keys, changed } = mirror.keyspace().range_size(range, revision);
-        if changed > COUNTED_KEYS_MAX {
-            return Some(keys + changed);
+        if mirror.keyspace().range_size(range, revision).changed > COUNTED_KEYS_MAX {
+            return None;
         }
         mirror.view().evaluate(|snapshot| Ok(snapshot.count(range, revision.min(snapshot.revision())) as u64)).ok()
     }

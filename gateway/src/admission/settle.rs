@@ -154,8 +154,10 @@ impl<'s> AdmittedCall<&'s AdmissionState> {
             return response;
         }
         let (rpc, namespace) = (self.admitted.rpc, self.namespace.take());
-        let rule = self.admitted.policy.policy.rule(self.admitted.class.rule);
-        let has_slot = rpc.answers_objects() && rule.limits.concurrency.or(rule.total.concurrency).is_some();
+        let AdmittedRequest { policy, class, .. } = &*self.admitted;
+        let mut rules = class.shadow.into_iter().chain([class.rule]).map(|rule| policy.policy.rule(rule));
+        let has_slot =
+            rpc.answers_objects() && rules.any(|rule| rule.limits.concurrency.or(rule.total.concurrency).is_some());
         let admitted_call = Some(self.into_owned(admission));
         let settling = |inner| match (SettlingBody { inner, admitted_call }, has_slot) {
             (body, true) => on_unread(body, UNREAD_SLOT_MAX, SettlingBody::release_slot),

@@ -367,6 +367,31 @@ async fn a_later_page_of_a_list_waits_longer_for_concurrency_than_a_first_one() 
 }
 
 #[tokio::test(start_paused = true)]
+async fn waiting_pages_do_not_starve_first_ones_and_end_with_their_policy() {
+    let rules = "  flowRules: [{name: one, matchingPrecedence: 1, mode: Enforce, match: {}, limits: {concurrency: 1}}]";
+    let setup = Setup::new(Store::new(30, 10, Duration::from_millis(170)), policy(rules));
+    let began = Instant::now();
+    let read_pages = async |revision, client: u64| {
+        tokio::time::sleep(Duration::from_millis(71 * client)).await;
+        let mut served = 0;
+        while began.elapsed() < Duration::from_secs(60) {
+            let page = request(RANGE, RangeRequest { limit: 10, revision, ..list() }.encode_to_vec());
+            served += usize::from(setup.call(from("10.0.0.1", page)).await.status().0 == 0);
+        }
+        served
+    };
+    let reload = async {
+        tokio::time::sleep(Duration::from_secs(60)).await;
+        setup.gateway.admission().set_policy(policy(rules));
+    };
+    let clients = (0..40).map(|client| read_pages(if client % 4 == 0 { 0 } else { 5 }, client));
+    let (served, ()) = tokio::join!(join_all(clients), reload);
+    let (first, all): (usize, usize) = (served.iter().step_by(4).sum(), served.iter().sum());
+    assert!(first > all / 8, "a quarter of the clients got {first} of {all} pages");
+    assert!(began.elapsed() < Duration::from_secs(63), "{:?}", began.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_rule_in_shadow_mode_counts_and_refuses_nobody() {
     let setup = Setup::new(Store::default(), policy(FIVE_A_SECOND).shadowed());
     for _ in 0..20 {

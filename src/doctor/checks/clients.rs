@@ -209,10 +209,9 @@ fn stale_policy(facts: &Facts) -> Option<Finding> {
     };
     let endpoint = facts.endpoints.iter().find(is_stale)?;
     let (other_cause, next) = match is_member_alone(endpoint) {
-        true => (
-            ", or another member has stored other quotas",
-            facts.access.metrics(&endpoint.url, "^forebay_admission_policy_"),
-        ),
+        true => {
+            (", or the cluster has other quotas", facts.access.metrics(&endpoint.url, "^forebay_admission_policy_"))
+        }
         false => ("", facts.access.observe("policy status", "policy", &endpoint.url)),
     };
     let url = &endpoint.url;
