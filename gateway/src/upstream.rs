@@ -39,7 +39,8 @@ pub use self::{
     pool::Pool,
 };
 pub(crate) use self::{
-    forward::direct_call::call_requiring_a_leader, health::liveness::LeaderReport, member::UpstreamMember,
+    config::SNAPSHOT_TIMEOUT, forward::direct_call::call_requiring_a_leader, health::liveness::LeaderReport,
+    member::UpstreamMember,
 };
 use crate::request::call::{Call, CallFailure, Handler};
 

@@ -25,10 +25,12 @@ const UNREAD_MAX: Duration = Duration::from_secs(300);
 /// A response refers to the records of its result. No budget counts those, because they belong to the keyspace. But
 /// when its keys are replaced and compacted, each frozen client would keep another copy of the list in memory.
 pub fn end_if_unread(body: Body) -> Body {
-    on_unread(body, UNREAD_MAX, |body| {
-        let status = Status::unavailable("etcdserver: the response was not read for five minutes");
-        *body = Body::grpc_stream(stream::iter([Err(status)]));
-    })
+    on_unread(body, UNREAD_MAX, |body| fail(body, "etcdserver: the response was not read for five minutes"))
+}
+
+/// Replaces the rest of a body by the status UNAVAILABLE.
+pub fn fail(body: &mut Body, text: &'static str) {
+    *body = Body::grpc_stream(stream::iter([Err(Status::unavailable(text))]));
 }
 
 /// Calls `act` with the body when its client has read nothing for the time `limit`.

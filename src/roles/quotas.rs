@@ -13,17 +13,17 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Registers the gauge that says whether the policy file is in force. It has the name that it has in a gateway.
 pub fn register_is_current(registry: &Registry) -> prometheus::Result<IntGauge> {
-    let help = "1 if the member's quotas are those of its policy file, 0 if the file cannot be used or the cluster has others.";
+    let help = "1 if the member's quotas are those of its policy file, 0 if it is invalid or others are stored.";
     let is_current = IntGauge::new("forebay_admission_policy_is_current", help)?;
     is_current.set(1);
     registry.register(Box::new(is_current.clone()))?;
     Ok(is_current)
 }
 
-/// Writes the file's quotas to the cluster whenever the file changes, or their key is deleted. Runs until it is dropped.
-/// An invalid file changes nothing.
+/// Writes the file's quotas to the cluster whenever the file changes, or their key is deleted. Runs until it is
+/// dropped. An invalid file changes nothing.
 ///
-/// Other content of the key is only reported, because members would overwrite each other while a new file is rolled out.
+/// Other content of the key is only reported, because members would overwrite each other during a rollout.
 pub async fn keep_in_sync(member: Member, mut file: PolicyFile, mut policy: Policy, is_current: IntGauge) {
     let (mut has_stored, mut is_file_valid, mut was_replaced) = (false, true, false);
     let mut last_error = None;

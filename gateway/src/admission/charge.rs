@@ -31,7 +31,7 @@ impl AdmissionState {
     /// Charges a request. If the end of another request may make room for it, this waits for that end.
     ///
     /// A later page of a list gets more than one attempt, because after a refusal its client would begin the list
-    /// again, and never get further. Each attempt begins at the end of the line, so that other requests keep their chance.
+    /// again, and never get further. Each attempt joins the end of the line, so that others keep their chance.
     pub(super) async fn charge(&self, began: Instant, admitted: &AdmittedRequest, deadline: Option<Instant>) -> Charge {
         let wait_max = wait_limit(began, deadline);
         let mut charge = self.try_charge(began, admitted, wait_max, &self.settlement_waiters.limit).await;

@@ -33,6 +33,7 @@ use crate::{
         counter::{self, ResponseCounter, ResponseCounts},
         status,
     },
+    upstream::SNAPSHOT_TIMEOUT,
 };
 
 /// The assumed speed at which the upstream reads: 500 MB/s.
@@ -156,11 +157,12 @@ impl<'s> AdmittedCall<&'s AdmissionState> {
         let (rpc, namespace) = (self.admitted.rpc, self.namespace.take());
         let AdmittedRequest { policy, class, .. } = &*self.admitted;
         let mut rules = class.shadow.into_iter().chain([class.rule]).map(|rule| policy.policy.rule(rule));
-        let has_slot =
-            rpc.answers_objects() && rules.any(|rule| rule.limits.concurrency.or(rule.total.concurrency).is_some());
+        let has_slot = rpc.work() != Work::Stream
+            && rules.any(|rule| rule.limits.concurrency.or(rule.total.concurrency).is_some());
+        let unread_max = if rpc == Rpc::Snapshot { SNAPSHOT_TIMEOUT } else { UNREAD_SLOT_MAX };
         let admitted_call = Some(self.into_owned(admission));
         let settling = |inner| match (SettlingBody { inner, admitted_call }, has_slot) {
-            (body, true) => on_unread(body, UNREAD_SLOT_MAX, SettlingBody::release_slot),
+            (body, true) => on_unread(body, unread_max, SettlingBody::release_slot),
             (body, false) => Body::new(body),
         };
         response.map(|inner| rewrite_response_body(namespace, rpc, settling(inner))).into()

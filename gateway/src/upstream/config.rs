@@ -45,3 +45,6 @@ impl Default for PoolConfig {
 /// Receive window of a new stream. This is the most that the gateway holds for a client that never reads. A list of
 /// five hundred objects fits. `forward::receive_window` widens it for long responses of distant members.
 pub(super) const STREAM_WINDOW: u32 = 256 << 10;
+/// How long a client may leave a snapshot unread. A backup that waits for its disk or pipe cannot resume, and a member
+/// closes no connection because of it. But it keeps old pages of the upstream's db file, so it has a limit too.
+pub(crate) const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);

@@ -19,7 +19,7 @@ use tokio::{sync::Semaphore, task::JoinError};
 /// A range of at most this many keys is read on the thread of its request. A larger one would delay other requests on
 /// that thread, so it is read on a thread for blocking work.
 const INLINE_KEYS: u64 = 10_000;
-/// A read-only txn is always evaluated on a thread for blocking work. Up to this many keys, it need not wait for its turn.
+/// A read-only txn is always evaluated on a thread for blocking work. Up to this many keys, it needs no turn.
 const QUICK_TXN_KEYS: u64 = 30_000;
 /// The number of keys that the evaluations of all reads collect at a time. Their results count against the memory limit
 /// only afterwards. One list takes half of this at most, so that it does not hold up all others.

@@ -4,6 +4,7 @@ use std::{
     pin::Pin,
     sync::Arc,
     task::{Context, Poll},
+    time::Duration,
 };
 
 use bytes::{BufMut as _, Bytes, BytesMut};
@@ -12,6 +13,7 @@ use forebay_edge::{
     grpc::{self, PREFIX},
 };
 use forebay_proto::Error;
+use forebay_services::unread;
 use http::HeaderMap;
 use http_body::Frame;
 use prost::encoding;
@@ -135,6 +137,11 @@ impl ListAssembly {
     }
 }
 
+/// How long a client may read nothing of its list. Meanwhile, other lists and large writes may find no memory.
+const UNREAD_MAX: Duration = Duration::from_secs(30);
+/// The most bytes in one frame. With whole pages, a slow client would look as if it read nothing.
+const FRAME_BYTES: usize = 256 << 10;
+
 /// A response that can be sent to any number of clients.
 pub(super) struct AssembledList {
     pieces: Vec<Bytes>,
@@ -173,7 +180,9 @@ impl AssembledList {
             response.headers_mut().extend(self.trailers.clone());
             return response;
         }
-        grpc::respond(Body::new(ListBody { list: Some(Arc::clone(self)), sent: 0 }))
+        let body = Body::new(ListBody { list: Some(Arc::clone(self)), taken: 0, piece: Bytes::new() });
+        let end = |body: &mut Body| unread::fail(body, "forebay: the list was not read for 30 seconds");
+        grpc::respond(unread::on_unread(body, UNREAD_MAX, end))
     }
 }
 
@@ -181,7 +190,9 @@ impl AssembledList {
 struct ListBody {
     /// Dropped with the trailers, because the body itself may be kept for much longer.
     list: Option<Arc<AssembledList>>,
-    sent: usize,
+    /// The number of pieces that were begun, and the rest of the last one.
+    taken: usize,
+    piece: Bytes,
 }
 
 impl http_body::Body for ListBody {
@@ -191,9 +202,13 @@ impl http_body::Body for ListBody {
     fn poll_frame(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, CallFailure>>> {
         let this = &mut *self;
         let Some(list) = &this.list else { return Poll::Ready(None) };
-        if let Some(piece) = list.pieces.get(this.sent) {
-            this.sent += 1;
-            return Poll::Ready(Some(Ok(Frame::data(piece.clone()))));
+        while this.piece.is_empty()
+            && let Some(piece) = list.pieces.get(this.taken)
+        {
+            (this.piece, this.taken) = (piece.clone(), this.taken + 1);
+        }
+        if !this.piece.is_empty() {
+            return Poll::Ready(Some(Ok(Frame::data(this.piece.split_to(this.piece.len().min(FRAME_BYTES))))));
         }
         let trailers = list.trailers.clone();
         this.list = None;

@@ -78,6 +78,22 @@ async fn lists_that_do_not_fit_into_memory_together_take_turns() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_list_ends_if_its_client_stops_reading_but_not_if_it_reads_slowly() {
+    let setup = Setup::new(Store::new(5_000, 1_000, Duration::ZERO), policy("  flowRules: []\n"));
+    for (pause, status) in [(20, "0"), (31, "14")] {
+        let mut body = setup.gateway.api().call(request(RANGE, list().encode_to_vec())).await.into_body();
+        let trailers = loop {
+            time::sleep(Duration::from_secs(pause)).await;
+            match body.frame().await.unwrap().unwrap().into_data() {
+                Ok(data) => assert!(data.len() <= 256 << 10, "a slow client would take long for {}", data.len()),
+                Err(frame) => break frame.into_trailers().unwrap(),
+            }
+        };
+        assert_eq!(trailers["grpc-status"], status);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_list_whose_turn_does_not_come_is_refused_after_one_page_and_delays_no_small_one() {
     let setup = Setup::new(Store::new(40_000, 1_000, Duration::from_secs(1)), Policy::builtin());
     let timed = async |after: u64, list: RangeRequest| {
