@@ -124,10 +124,10 @@ pub async fn server(config: ServerConfig) -> anyhow::Result<RoleExit> {
     let StartedMember { member, registry, bound, tls, limits } = start_member(&config).await?;
     let file = config.policy.clone().map(|path| PolicyFile::new(path, PolicyOptions::default()));
     let http = settings::member_http(&config);
+    member.register_quota_metrics(&http.names)?;
     let syncing_quotas = match file {
         Some(mut file) => {
             let policy = file.load()?;
-            member.register_quota_metrics(&http.names)?;
             Some(quotas::keep_in_sync(member.clone(), file, policy, quotas::register_is_current(&registry)?))
         }
         None => None,

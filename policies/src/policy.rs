@@ -287,6 +287,11 @@ impl Policy {
         self.namespaces.iter().any(|namespace| !namespace.keys_only)
     }
 
+    /// Returns false if [`Policy::with_namespace`] keeps all clients from the keys under this prefix.
+    pub fn lets_clients_reach(&self, prefix: &[u8]) -> bool {
+        self.namespaces.iter().all(|namespace| namespace.keys_only || !are_disjoint(&namespace.prefix, prefix))
+    }
+
     /// The names of the file's rules and quotas that apply to no key under this prefix.
     pub fn names_outside(&self, prefix: &str) -> Vec<&str> {
         let rules = self.rules.iter().filter(|rule| !rule.is_ours() && rule.matches.is_outside(prefix));

@@ -35,6 +35,20 @@ pub struct HoldResponse {
     /// The usage of the budgets of all policies, at most a thousand.
     #[prost(message, repeated, tag = "4")]
     pub usage: Vec<BudgetUsage>,
+    /// The quotas of all other policies. Older members do not send them.
+    #[prost(message, repeated, tag = "5")]
+    pub others: Vec<PolicyQuotas>,
+}
+
+/// The stored quotas of one policy.
+#[derive(Clone, PartialEq, Message)]
+pub struct PolicyQuotas {
+    /// The name of the policy.
+    #[prost(string, tag = "1")]
+    pub policy: String,
+    /// Its quotas as JSON.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub quotas: Bytes,
 }
 
 /// The usage of a budget.

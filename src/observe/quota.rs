@@ -78,15 +78,18 @@ pub fn quota(args: &[String]) -> Result<ExitCode, Problem> {
             quota.escape_debug()
         ));
     }
-    for Quota { quota, shadow_refused, leftover_key, .. } in &quotas.quotas {
-        if let Some(key) = leftover_key {
+    for of_key in quotas.quotas.chunk_by(|a, b| a.leftover_key == b.leftover_key) {
+        if let [Quota { quota, leftover_key: Some(key), .. }, more @ ..] = of_key {
+            let more = if more.is_empty() { String::new() } else { format!(" and {} more", more.len()) };
             print_error(&format!(
-                "warning: the cluster enforces quota {}, although this gateway's policy does not; to lift it, delete \
-                 the key {} once no other policy of that name enforces it\n",
+                "warning: the cluster enforces quota {}{more} by the key {}, not by this gateway's policy; delete the \
+                 key if no gateway or member has its policy any more\n",
                 quota.escape_debug(),
                 key.escape_debug()
             ));
         }
+    }
+    for Quota { quota, shadow_refused, .. } in &quotas.quotas {
         if let Some(writes @ 1..) = shadow_refused {
             print_error(&format!(
                 "quota {} is in Shadow mode; writes that it would have refused: {writes}\n",

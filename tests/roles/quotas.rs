@@ -194,6 +194,56 @@ async fn the_full_quota_of_a_renamed_policy_is_shown_in_place_of_its_larger_succ
         .await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn quotas_that_came_with_the_data_are_shown_by_roles_without_their_policy() {
+    let scratch = tempfile::tempdir().unwrap();
+    let dir = scratch.path();
+    let up = Role::start_plain(dir, "up", &single_member_flags(&dir.join("up")));
+    let member = Role::member(dir, &dir.join("data"), "http", &[]);
+    write_policy(dir, "hard: {objects: 5}");
+    let other = gateway(dir, "other", &member, "--policy=policy.yaml");
+    let record = r#"{"quotas":[{"name":"restored","prefix":"/r/","hard":{"objects":1}}]}"#;
+    for role in [&up, &member] {
+        ctl(dir, role, "put /r/1 v").unwrap();
+        ctl(dir, role, &format!("put forebay/quotas/old {record}")).unwrap();
+    }
+    for role in [&up, &member, &other] {
+        role.wait_for_page("/metrics", r#"forebay_quota_used{prefix="/r/",quota="restored",resource="objects"} 1"#)
+            .await;
+    }
+    for role in [&up, &other] {
+        wait_for_report(dir, role, r#""leftoverKey":"forebay/quotas/old""#);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn stored_quotas_follow_the_policy_file_beside_an_etcd_member() {
+    let scratch = tempfile::tempdir().unwrap();
+    let dir = scratch.path();
+    write_policy(dir, "hard: {objects: 20}");
+    let member = Role::member(dir, &dir.join("data"), "http", &["--strict-reconfig-check=false"]);
+    let gateway = gateway(dir, "gateway", &member, "--policy=policy.yaml");
+    let record = || ctl(dir, &member, "get forebay/quotas/policy").unwrap();
+    gateway.wait_until("the quota is stored", async || record().contains("20")).await;
+
+    // Like the peer port of an etcd member, a client port does not know the path of quotas.
+    let etcd = Role::member(dir, &dir.join("etcd"), "http", &[]);
+    ctl(dir, &member, &format!("member add etcd --learner --peer-urls=http://127.0.0.1:{}", etcd.port)).unwrap();
+    write_policy(dir, "hard: {objects: 20, bytes: 999}");
+    gateway.wait_until("the change is stored", async || record().contains("999")).await;
+    wait_for_report(dir, &gateway, r#""bytesUncounted":true"#);
+    write_policy(dir, "hard: {objects: 20}");
+    gateway.wait_until("the first version is stored again", async || !record().contains("999")).await;
+
+    // This gateway has never seen a cluster without the etcd member.
+    drop(gateway);
+    write_policy(dir, "hard: {objects: 7}");
+    let later = self::gateway(dir, "later", &member, "--policy=policy.yaml");
+    later.wait_until("its quota is stored", async || !record().contains("20")).await;
+    write_policy(dir, "mode: Shadow, hard: {objects: 7}");
+    later.wait_until("the quota is lifted", async || record().is_empty()).await;
+}
+
 #[test]
 fn a_member_logs_that_its_space_quota_is_used_up() {
     let scratch = tempfile::tempdir().unwrap();

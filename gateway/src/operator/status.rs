@@ -6,10 +6,7 @@ use forebay_policies::{LevelId, Mode, RuleId};
 use serde_json::{Value, json};
 
 use crate::{
-    admission::{
-        AdmissionState,
-        quotas::{BudgetUsage, upstream_quotas::stored_key},
-    },
+    admission::{AdmissionState, quotas::BudgetUsage},
     clock::now,
     reporting::WINDOW,
 };
@@ -109,7 +106,7 @@ impl AdmissionState {
     pub(super) fn quota_status(&self, usage: Vec<BudgetUsage>, count_error: Option<&str>) -> Value {
         let active_policy = self.active_policy.load();
         let in_effect = self.upstream_quotas.in_effect(&active_policy.policy);
-        let quotas = in_effect.iter().map(|quota| {
+        let quotas = in_effect.iter().map(|(quota, leftover_key)| {
             let is_shadow = quota.mode == Mode::Shadow;
             json!({
                 "quota": quota.name,
@@ -119,8 +116,8 @@ impl AdmissionState {
                 "hardObjects": quota.hard.objects,
                 "hardObjectBytes": quota.hard.object_bytes,
                 "shadowRefused": is_shadow.then(|| self.metrics.shadow_refused_by_quota(&quota.name)),
-                "bytesUncounted": self.are_bytes_uncounted(quota),
-                "leftoverKey": self.upstream_quotas.is_leftover(&quota.name).then(|| stored_key(&active_policy.policy)),
+                "bytesUncounted": leftover_key.is_none() && self.are_bytes_uncounted(quota),
+                "leftoverKey": leftover_key,
             })
         });
         let quotas: Vec<Value> = quotas.collect();

@@ -151,11 +151,12 @@ impl TopClientsCollector {
                 self.client_retry_after.with_label_values(&labels).set(after.as_secs_f64());
             }
         }
-        for quota in &self.shared.upstream_quotas.in_effect(&self.shared.active_policy.load().policy) {
+        for (quota, leftover_key) in &self.shared.upstream_quotas.in_effect(&self.shared.active_policy.load().policy) {
             let enforced = f64::from(quota.mode == Mode::Enforce);
             self.quota_enforced.with_label_values(&[&*quota.name]).set(enforced);
-            let uncounted = f64::from(quota.mode == Mode::Enforce && self.shared.are_bytes_uncounted(quota));
-            self.quota_bytes_uncounted.with_label_values(&[&*quota.name]).set(uncounted);
+            let is_own = leftover_key.is_none() && quota.mode == Mode::Enforce;
+            let uncounted = f64::from(is_own && self.shared.are_bytes_uncounted(quota));
+            self.quota_bytes_uncounted.with_label_values(&[&*quota.name]).add(uncounted);
         }
         let mut budgets: Vec<BudgetUsage> = self.shared.known_usage(&self.shared.active_policy.load().policy);
         budgets.sort_by_key(|budget| Reverse(budget.used.saturating_mul(1000) / budget.hard.max(1)));

@@ -140,9 +140,8 @@ impl Member {
         deadline: Deadline,
     ) -> Result<Option<PeerResponse>, Status> {
         let leader = self.raft_status().leader;
-        let cluster_state = self.0.cluster.current();
-        let known = cluster_state.members.iter().find(|member| member.id == leader && leader != self.id());
-        for url in known.map(|leader| &leader.peer_urls[..]).unwrap_or_default() {
+        let urls = self.0.peers.urls(leader);
+        for url in &urls {
             let left = deadline.left(Instant::now());
             let mut headers = HeaderMap::new();
             headers.insert(http::header::CONTENT_TYPE, HeaderValue::from_static("application/protobuf"));
@@ -168,7 +167,7 @@ impl Member {
             return Err(Error::Stopped.into());
         }
         if deadline.left(Instant::now()).is_zero() {
-            return Err(if known.is_some() || leader == self.id() {
+            return Err(if !urls.is_empty() || leader == self.id() {
                 deadline.passed()
             } else {
                 Error::NoLeader.into()

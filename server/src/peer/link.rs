@@ -132,6 +132,14 @@ impl Link {
         urls.get(self.picked.load(Ordering::Relaxed) % urls.len().max(1)).cloned().unwrap_or_default()
     }
 
+    /// All URLs, beginning with [`Link::url`].
+    pub(super) fn urls(&self) -> Vec<String> {
+        let mut urls = self.urls.borrow().clone();
+        let picked = self.picked.load(Ordering::Relaxed) % urls.len().max(1);
+        urls.rotate_left(picked);
+        urls
+    }
+
     /// Changes to the next URL, because `failed` does not respond. Several tasks may report the same failure.
     pub(super) fn try_next_url(&self, failed: &str) {
         let urls = self.urls.borrow();

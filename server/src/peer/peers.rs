@@ -235,6 +235,11 @@ impl Peers {
         self.0.links.load().get(&id).cloned()
     }
 
+    /// The peer URLs of another member. The first one is that of raft's messages, so it works if any is known to.
+    pub(crate) fn urls(&self, id: u64) -> Vec<String> {
+        self.link(id).map(|link| link.urls()).unwrap_or_default()
+    }
+
     /// The time since which a member has been reachable without interruption.
     pub(crate) fn active_since(&self, id: u64) -> Option<Instant> {
         self.link(id)?.active_since()

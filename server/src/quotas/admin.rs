@@ -1,6 +1,6 @@
 //! Stores the quotas of a policy, and reports their usage and whether the cluster enforces them.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use forebay_edge::Body;
@@ -10,7 +10,7 @@ use forebay_policies::{
 };
 use forebay_proto::{
     etcdserverpb::{DeleteRangeRequest, InternalRaftRequest, PutRequest},
-    quotas::{BudgetLimits, BudgetUsage},
+    quotas::{BudgetLimits, BudgetUsage, PolicyQuotas},
 };
 use futures::future::join_all;
 use http::{HeaderMap, Method, StatusCode};
@@ -75,14 +75,23 @@ impl Member {
     /// member that cannot be reached cannot lead.
     pub(crate) async fn enforces_quotas(&self) -> bool {
         let cluster_state = self.0.cluster.current();
-        let others = cluster_state.members.iter().filter(|member| member.id != self.id());
-        let pending = others.filter_map(|member| member.peer_urls.first()).map(|url| async move {
+        let urls = cluster_state.members.iter().filter_map(|member| self.0.peers.urls(member.id).into_iter().next());
+        let pending = urls.map(|url| async move {
             let client = self.0.peers.client();
-            let pending = client.fetch(url, Method::POST, QUOTAS_PATH, HeaderMap::new(), Body::empty(), HOLDS_TIMEOUT);
+            let pending = client.fetch(&url, Method::POST, QUOTAS_PATH, HeaderMap::new(), Body::empty(), HOLDS_TIMEOUT);
             pending.await.is_ok_and(|answer| answer.status == StatusCode::NOT_FOUND)
         });
         let is_etcd_by_peer = join_all(pending).await;
         !is_etcd_by_peer.contains(&true)
+    }
+
+    /// The enforced quotas of all policies except one.
+    pub(crate) fn other_quotas(&self, policy: &str) -> Vec<PolicyQuotas> {
+        let records = Arc::clone(&self.0.quotas.state.lock().records);
+        let others = records.iter().filter(|record| record.policy != policy);
+        others
+            .map(|record| PolicyQuotas { policy: record.policy.clone(), quotas: quotas_to_json(&record.quotas).into() })
+            .collect()
     }
 
     /// The usage of all budgets.

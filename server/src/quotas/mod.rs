@@ -43,7 +43,7 @@ use forebay_policies::{
 use forebay_proto::{
     KeyRange,
     etcdserverpb::{InternalRaftRequest, TxnRequest, request_op::Request},
-    own_keys::QUOTA_RECORDS,
+    own_keys::{QUOTA_RECORDS, is_own_key},
     txn_operations,
 };
 use parking_lot::{Mutex, MutexGuard};
@@ -86,12 +86,21 @@ pub(crate) struct Quotas {
 #[derive(Debug, Default)]
 struct QuotaState {
     ledger: Ledger,
+    /// The records from which the ledger has its quotas.
+    records: Arc<[Record]>,
     /// The term in which this member leads and knows all pending writes.
     settled: u64,
     /// The term in which the pending writes in the ledger were admitted.
     term: u64,
     /// The last term whose leader was found to be an etcd member, and when.
     etcd_leader: Option<(u64, std::time::Instant)>,
+}
+
+/// The enforced quotas of one policy.
+#[derive(Debug)]
+struct Record {
+    policy: String,
+    quotas: Vec<Quota>,
 }
 
 impl Quotas {
@@ -145,7 +154,7 @@ impl Quotas {
         if !self.outdated.swap(false, Ordering::Relaxed) {
             return;
         }
-        let quotas = recorded(&keyspace.snapshot());
+        let quotas = self.read_records(keyspace);
         let state = self.state.lock();
         if quotas == state.ledger.quotas() {
             return;
@@ -160,7 +169,15 @@ impl Quotas {
 
     /// Reads the quotas from a keyspace, and counts the usage.
     pub(crate) fn reload(&self, keyspace: &Keyspace) {
-        self.replace(keyspace, count(keyspace, recorded(&keyspace.snapshot())));
+        self.replace(keyspace, count(keyspace, self.read_records(keyspace)));
+    }
+
+    /// Reads the records, and returns all their quotas.
+    fn read_records(&self, keyspace: &Keyspace) -> Vec<Quota> {
+        let records = recorded(&keyspace.snapshot());
+        let quotas = records.iter().flat_map(|record| &record.quotas).cloned().collect();
+        self.state.lock().records = records.into();
+        quotas
     }
 
     fn replace(&self, keyspace: &Keyspace, ledger: Ledger) {
@@ -195,12 +212,12 @@ impl Quotas {
         self.done.notify_waiters();
     }
 
-    /// Returns true if a quota applies to this request. Quotas do not apply to the keys in which they are stored.
-    /// Otherwise a quota for all keys could prevent its own increase.
+    /// Returns true if a quota applies to this request. Quotas do not refuse Forebay's own keys. Otherwise a quota for
+    /// all keys could prevent its own increase, or keep gateways from dividing their rates.
     pub(crate) fn applies_to(&self, request: &InternalRaftRequest) -> bool {
         self.any() && {
             let state = self.state.lock();
-            put_keys(request).any(|key| !key.starts_with(RECORDS) && state.ledger.is_about(key))
+            put_keys(request).any(|key| !is_own_key(key) && state.ledger.is_about(key))
         }
     }
 
@@ -271,27 +288,29 @@ fn count(keyspace: &Keyspace, quotas: Vec<Quota>) -> Ledger {
 }
 
 /// The quotas of all policies, ordered by key, up to the maximum number.
-fn recorded(snapshot: &Snapshot<'_>) -> Vec<Quota> {
-    let mut quotas: Vec<Quota> = Vec::new();
+fn recorded(snapshot: &Snapshot<'_>) -> Vec<Record> {
+    let (mut records, mut room) = (Vec::new(), QUOTAS_MAX);
     snapshot.scan(&prefix::range(RECORDS), snapshot.revision(), &mut |record| {
         let key = record.key().escape_ascii();
-        let more = match quotas_from_json(record.value()) {
-            Ok(more) => more,
+        let mut quotas = match quotas_from_json(record.value()) {
+            Ok(quotas) => quotas,
             Err(error) => {
                 tracing::error!(%key, error, "cannot parse these stored quotas; they are not enforced");
                 return ControlFlow::Continue(());
             }
         };
-        let room = QUOTAS_MAX - quotas.len();
-        if more.len() > room {
-            let left_out: Vec<&str> = more[room..].iter().map(|quota| &quota.name[..]).collect();
-            tracing::error!(%key, ?left_out, "more than {QUOTAS_MAX} quotas: these and later records are not enforced");
+        let left_out: Vec<String> = quotas.drain(room.min(quotas.len())..).map(|quota| quota.name).collect();
+        room -= quotas.len();
+        if !quotas.is_empty() {
+            records.push(Record { policy: String::from_utf8_lossy(&record.key()[RECORDS.len()..]).into(), quotas });
         }
-        let is_all = more.len() <= room;
-        quotas.extend(more.into_iter().take(room));
-        if is_all { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+        if left_out.is_empty() {
+            return ControlFlow::Continue(());
+        }
+        tracing::error!(%key, ?left_out, "more than {QUOTAS_MAX} quotas: these and later records are not enforced");
+        ControlFlow::Break(())
     });
-    quotas
+    records
 }
 
 /// The stored objects, as the ledger reads them.

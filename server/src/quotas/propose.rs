@@ -214,10 +214,7 @@ impl Member {
 
     /// The peer URL of the leader, if another member leads.
     fn leader_url(&self) -> Option<String> {
-        let leader = self.raft_status().leader;
-        let cluster_state = self.0.cluster.current();
-        let known = cluster_state.members.iter().find(|member| member.id == leader && leader != self.id())?;
-        known.peer_urls.first().cloned()
+        self.0.peers.urls(self.raft_status().leader).into_iter().next()
     }
 }
 

@@ -18,5 +18,6 @@ pub(super) async fn hold(member: &Member, request: Request) -> Result<Response, 
     }
     let quotas = member.stored_quotas(&hold.policy);
     let (header, usage) = (Some(member.header()), member.quota_usage());
-    Ok(grpc::reply_message(&HoldResponse { header, held: is_enforced, quotas, usage }))
+    let others = member.other_quotas(&hold.policy);
+    Ok(grpc::reply_message(&HoldResponse { header, held: is_enforced, quotas, usage, others }))
 }

@@ -180,6 +180,35 @@ async fn a_quota_for_everything_can_be_raised() {
     node.put(put("b", "")).await.unwrap();
 }
 
+#[tokio::test]
+async fn a_full_quota_for_everything_lets_gateways_divide_their_rates() {
+    let node = Node::start().await;
+    node.member.store_quotas("p", &quotas("  - {name: all, prefix: \"\", hard: {objects: 1}}\n")).await.unwrap();
+    assert!(is_exceeded(node.put(put("forebay/other", "")).await));
+    node.put(put("forebay/gateways/p/1", "")).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn followers_ask_the_leader_at_the_peer_url_that_works() {
+    let cluster = Cluster::start(3, |config| {
+        for (index, (name, urls)) in config.initial_cluster.iter_mut().enumerate() {
+            urls.insert(0, format!("http://127.0.0.1:{}", index + 1));
+            if *name == config.name {
+                config.advertise_peer_urls.clone_from(urls);
+            }
+        }
+    })
+    .await;
+    cluster.nodes[0].member.store_quotas("p", &objects(3)).await.unwrap();
+    cluster.agree().await;
+    for (index, node) in cluster.nodes.iter().enumerate() {
+        node.put(put(&format!("/q/{index}"), "")).await.unwrap();
+    }
+    for node in &cluster.nodes {
+        assert!(is_exceeded(node.put(put("/q/more", "")).await));
+    }
+}
+
 /// Clients write through all members while the leader changes. The quota must be as exact as under a single leader.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_enforces_quotas_exactly_under_every_leader() {

@@ -5,7 +5,7 @@
 //! quotas. The gateway enforces the quotas that the upstream does not.
 
 use std::{
-    collections::HashMap,
+    collections::{HashMap, HashSet},
     sync::{Arc, Once},
     time::Duration,
 };
@@ -49,8 +49,10 @@ pub(crate) struct UpstreamQuotas {
 struct QuotaReport {
     /// The confirmed quotas by name, because each write looks up all of the policy's.
     quotas: HashMap<String, Quota>,
-    /// The quotas that the upstream enforces under the policy's name, although the policy does not.
-    leftover: Vec<Quota>,
+    /// The stored quotas that do not come from the policy, each with the key that holds it.
+    leftover: Vec<(Quota, String)>,
+    /// The names of those, unless the policy enforces a quota of the same name.
+    leftover_names: HashSet<String>,
     usage: Vec<BudgetUsage>,
     /// True if the upstream has responded that it takes no quotas from this gateway.
     is_declined: bool,
@@ -59,6 +61,32 @@ struct QuotaReport {
 }
 
 impl QuotaReport {
+    /// Beside an etcd member, no quota is confirmed. But the stored ones are reported, because a leader of ours
+    /// enforces them.
+    fn new(policy: &Policy, response: &HoldResponse) -> QuotaReport {
+        let stored = quotas_from_json(&response.quotas).unwrap_or_default();
+        let own: HashMap<String, Quota> =
+            policy.enforced_quotas().into_iter().map(|quota| (quota.name.clone(), quota)).collect();
+        let mut leftover: Vec<(Quota, String)> = Vec::new();
+        let unknown = stored.iter().filter(|quota| !own.contains_key(&quota.name));
+        leftover.extend(unknown.map(|quota| (quota.clone(), stored_key(policy.stored_name()))));
+        for other in &response.others {
+            let quotas = quotas_from_json(&other.quotas).unwrap_or_default().into_iter();
+            let reachable = quotas.filter(|quota| policy.lets_clients_reach(&quota.prefix));
+            leftover.extend(reachable.map(|quota| (quota, stored_key(&other.policy))));
+        }
+        let names = leftover.iter().map(|(quota, _)| quota.name.clone());
+        let confirmed = stored.iter().filter(|quota| response.held && own.get(&quota.name) == Some(quota));
+        QuotaReport {
+            quotas: confirmed.map(|quota| (quota.name.clone(), quota.clone())).collect(),
+            usage: usage_of(leftover.iter().map(|(quota, _)| quota).chain(&stored), response),
+            leftover_names: names.filter(|name| !own.contains_key(name)).collect(),
+            leftover,
+            is_declined: !response.held,
+            is_denied: false,
+        }
+    }
+
     fn confirms(&self, quota: &Quota) -> bool {
         self.quotas.get(&quota.name) == Some(quota)
     }
@@ -78,13 +106,16 @@ impl UpstreamQuotas {
 
     /// Returns true if the upstream enforces a quota of this name, although the policy does not.
     pub(crate) fn is_leftover(&self, name: &str) -> bool {
-        self.report.load().leftover.iter().any(|quota| quota.name == name)
+        self.report.load().leftover_names.contains(name)
     }
 
-    /// Returns the quotas for the operator: those of the policy, unless a leftover one of the same name is in force.
-    pub(crate) fn in_effect(&self, policy: &Policy) -> Vec<Quota> {
-        let own = policy.quotas.iter().filter(|quota| !self.is_leftover(&quota.name));
-        own.chain(&self.report.load().leftover).cloned().collect()
+    /// Returns the quotas for the operator: those of the policy, and the leftover ones with their keys. A leftover
+    /// quota replaces one of the same name in Shadow mode.
+    pub(crate) fn in_effect(&self, policy: &Policy) -> Vec<(Quota, Option<String>)> {
+        let report = self.report.load();
+        let own = policy.quotas.iter().filter(|quota| !report.leftover_names.contains(&quota.name));
+        let leftover = report.leftover.iter().map(|(quota, key)| (quota.clone(), Some(key.clone())));
+        own.map(|quota| (quota.clone(), None)).chain(leftover).collect()
     }
 
     /// The usage that the upstream reported last, for the operator.
@@ -102,15 +133,16 @@ impl UpstreamQuotas {
         self.report.load().is_denied
     }
 
-    fn clear(&self, is_declined: bool) {
-        self.report.store(Arc::new(QuotaReport { is_declined, ..QuotaReport::default() }));
+    fn record_response(&self, policy: &Policy, response: &HoldResponse) {
+        self.report.store(Arc::new(QuotaReport::new(policy, response)));
     }
 
     /// After a denial, the confirmed quotas are kept: the cluster enforces them whether or not the gateway may ask.
     fn record_failure(&self, status: &Status) {
         // A JWT stays valid after its user is deleted.
         if denial(status.message()).is_none() && !Error::UserNotFound.matches(status) {
-            return self.clear(status.code() == Code::Unimplemented);
+            let is_declined = status.code() == Code::Unimplemented;
+            return self.report.store(Arc::new(QuotaReport { is_declined, ..QuotaReport::default() }));
         }
         let quotas = self.report.load().quotas.clone();
         self.report.store(Arc::new(QuotaReport {
@@ -121,45 +153,26 @@ impl UpstreamQuotas {
         }));
     }
 
-    fn record_response(&self, policy: &Policy, response: &HoldResponse) {
-        if !response.held || response.quotas.is_empty() {
-            return self.clear(!response.held);
-        }
-        let confirmed = quotas_from_json(&response.quotas).unwrap_or_default();
-        let usage = usage_of(&confirmed, response);
-        let own = policy.enforced_quotas();
-        let is_leftover = |stored: &&Quota| own.iter().all(|quota| quota.name != stored.name);
-        let leftover = confirmed.iter().filter(is_leftover).cloned().collect();
-        let quotas = own
-            .into_iter()
-            .filter(|quota| confirmed.contains(quota))
-            .map(|quota| (quota.name.clone(), quota))
-            .collect();
-        self.report.store(Arc::new(QuotaReport { quotas, leftover, usage, ..QuotaReport::default() }));
-    }
-
     /// Asks for the usage now, because an operator who has just seen a refusal must not get the last poll's.
     pub(super) async fn refresh_usage(&self, gateway_client: &GatewayClient, policy: &Policy) -> Result<(), Status> {
         let asked = self.report.load_full();
-        if asked.is_declined || asked.quotas.is_empty() && asked.leftover.is_empty() {
+        if asked.is_denied || asked.quotas.is_empty() && asked.leftover.is_empty() && asked.usage.is_empty() {
             return Ok(());
         }
         let limit = REFRESH_MAX + 2 * gateway_client.upstream().round_trip();
         let answered = time::timeout(limit, send_quotas(gateway_client, policy, Bytes::new())).await;
-        if let response @ HoldResponse { held: true, .. } = answered.map_err(|_| Error::Timeout)?? {
-            let usage = usage_of(&quotas_from_json(&response.quotas).unwrap_or_default(), &response);
-            // A poll that has ended meanwhile may have confirmed other quotas, so its report stays.
-            self.report.compare_and_swap(&asked, Arc::new(QuotaReport { usage, ..QuotaReport::clone(&asked) }));
-        }
+        let QuotaReport { usage, .. } = QuotaReport::new(policy, &answered.map_err(|_| Error::Timeout)??);
+        // A poll that has ended meanwhile may have confirmed other quotas, so its report stays.
+        self.report.compare_and_swap(&asked, Arc::new(QuotaReport { usage, ..QuotaReport::clone(&asked) }));
         Ok(())
     }
 }
 
 /// Returns the usage of these quotas, with one row for each limit of a budget.
-fn usage_of(quotas: &[Quota], response: &HoldResponse) -> Vec<BudgetUsage> {
+fn usage_of<'q>(quotas: impl Iterator<Item = &'q Quota>, response: &HoldResponse) -> Vec<BudgetUsage> {
+    let limits: HashMap<&str, HardLimits> = quotas.map(|quota| (quota.name.as_str(), quota.hard)).collect();
     let usage = response.usage.iter().filter_map(|usage| {
-        let HardLimits { objects, bytes, uncompacted_bytes, .. } =
-            quotas.iter().find(|quota| quota.name == usage.quota)?.hard;
+        let HardLimits { objects, bytes, uncompacted_bytes, .. } = limits.get(usage.quota.as_str()).copied()?;
         let hard = usage.hard.unwrap_or(BudgetLimits { objects, bytes, uncompacted_bytes });
         let (quota, prefix): (Arc<str>, _) = (usage.quota.as_str().into(), usage.prefix.escape_ascii().to_string());
         let row = |resource: &'static str, used: u64, hard: Option<u64>| {
@@ -175,12 +188,13 @@ fn usage_of(quotas: &[Quota], response: &HoldResponse) -> Vec<BudgetUsage> {
 }
 
 impl Admission {
-    /// Sends the quotas to the upstream for as long as the future is polled. Only a gateway with a policy file looks
-    /// for leftover ones.
+    /// Sends the quotas to the upstream for as long as the future is polled. Without quotas, only a gateway with a
+    /// policy file or a member in its process looks for leftover ones.
     pub(crate) async fn announce_quotas(&self, gateway_client: &GatewayClient, upstream: &Upstream, has_file: bool) {
         let mut new_connections = upstream.new_connections();
         let mut last_sent: Option<String> = None;
-        let (mut may_have_leftover, leftover_warning, mut has_warned) = (has_file, Once::new(), false);
+        let seeks_leftover = has_file || matches!(upstream, Upstream::Local(_));
+        let (mut may_have_leftover, leftover_warning, mut has_warned) = (seeks_leftover, Once::new(), false);
         loop {
             let active_policy = self.0.active_policy.load_full();
             let quotas = active_policy.policy.enforced_quotas();
@@ -197,7 +211,7 @@ impl Admission {
                     Ok(response) => {
                         self.0.upstream_quotas.record_response(&active_policy.policy, &response);
                         let is_stored = quotas_from_json(&response.quotas).is_ok_and(|stored| stored == quotas);
-                        if response.held && has_any && !is_new && !is_stored {
+                        if has_any && !is_new && !is_stored {
                             tracing::warn!(
                                 "the cluster's copy of the quotas was changed, by a restore, a delete or a gateway with \
                                  another policy of this name; storing this gateway's again"
@@ -207,7 +221,8 @@ impl Admission {
                             if response.quotas.is_empty() {
                                 continue;
                             }
-                        } else if response.held {
+                        } else if response.held || is_stored || !has_any {
+                            // Beside an etcd member, a record is updated or deleted, but no new one is stored.
                             last_sent = Some(json);
                         }
                     }
@@ -230,18 +245,19 @@ impl Admission {
             }
             tokio::select! {
                 () = self.0.policy_changed.notified() => {}
-                Ok(()) = new_connections.changed() => {}
+                // A member of ours may have replaced an etcd.
+                Ok(()) = new_connections.changed() => may_have_leftover = seeks_leftover,
                 () = time::sleep(POLL_INTERVAL) => {}
             }
         }
     }
 
-    /// Looks for stored quotas under the name of a policy that enforces none. Returns false if there is no use in
-    /// asking again, because the upstream is an etcd or denies the permission.
+    /// Looks for stored quotas while the policy enforces none. Returns false if there is no use in asking again on this
+    /// connection, because the upstream is an etcd or denies the permission.
     async fn poll_leftover_quotas(&self, gateway_client: &GatewayClient, policy: &Policy, warning: &Once) -> bool {
         let response = match send_quotas(gateway_client, policy, Bytes::new()).await {
             Ok(response) => response,
-            Err(status) if status.code() == Code::Unavailable => return true,
+            Err(status) if matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded) => return true,
             Err(status) => {
                 self.0.upstream_quotas.record_failure(&status);
                 return false;
@@ -251,7 +267,7 @@ impl Admission {
         if quotas_from_json(&response.quotas).is_ok_and(|stored| !stored.is_empty()) {
             warning.call_once(|| {
                 tracing::warn!(
-                    key = stored_key(policy),
+                    key = stored_key(policy.stored_name()),
                     "this gateway's policy enforces no quota, but the cluster still enforces stored ones; to lift \
                      them, delete the key"
                 );
@@ -266,7 +282,7 @@ impl Admission {
 pub fn warn_if_renamed(old: &Policy, new: &Policy) {
     if old.stored_name() != new.stored_name() && !old.enforced_quotas().is_empty() {
         tracing::warn!(
-            key = stored_key(old),
+            key = stored_key(old.stored_name()),
             "the policy has a new name. A cluster of Forebay members still enforces the quotas of the old one; to lift \
              them, delete the key"
         );
@@ -274,8 +290,8 @@ pub fn warn_if_renamed(old: &Policy, new: &Policy) {
 }
 
 /// Returns the key under which a cluster stores the quotas of a policy.
-pub(crate) fn stored_key(policy: &Policy) -> String {
-    format!("{QUOTA_RECORDS}{}", policy.stored_name())
+fn stored_key(policy: &str) -> String {
+    format!("{QUOTA_RECORDS}{policy}")
 }
 
 async fn send_quotas(gateway_client: &GatewayClient, policy: &Policy, quotas: Bytes) -> Result<HoldResponse, Status> {

@@ -2,13 +2,13 @@
 
 use std::{sync::Arc, time::Duration};
 
-use forebay_gateway::{AdmissionConfig, Config};
+use forebay_gateway::{AdmissionConfig, Config, PolicyFile, PolicyOptions};
 use forebay_proto::quotas::HOLD;
 use tokio::time::sleep;
 
 use super::policy;
 use crate::{
-    fake::{FakeConnector, FakeMember},
+    fake::{FakeAction, FakeConnector, FakeMember},
     gateways::remote_gateway,
 };
 
@@ -24,6 +24,28 @@ async fn an_upstream_that_returns_is_asked_at_once_because_it_may_be_an_etcd_now
     fake.set_up(false);
     sleep(Duration::from_millis(200)).await;
     let before = polls();
+    fake.set_up(true);
+    sleep(Duration::from_secs(2)).await;
+    assert_eq!(polls(), before + 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_etcd_is_asked_for_leftover_quotas_again_only_on_a_new_connection() {
+    let fake = FakeMember::new(1);
+    for _ in 0..10 {
+        fake.then(FakeAction::Status(12, "unknown service"));
+    }
+    let (gateway, ..) = remote_gateway(&Config::default(), "a", 1, Arc::new(FakeConnector(vec![fake.clone()])));
+    let dir = tempfile::tempdir().unwrap();
+    let file = PolicyFile::new(dir.path().join("policy.yaml"), PolicyOptions::default());
+    tokio::spawn(async move { gateway.run(Some(file)).await });
+    let polls = || fake.received().iter().filter(|call| call.path == HOLD).count();
+    sleep(Duration::from_secs(1)).await;
+    let before = polls();
+    sleep(Duration::from_secs(12)).await;
+    assert_eq!(polls(), before);
+    fake.set_up(false);
+    sleep(Duration::from_millis(200)).await;
     fake.set_up(true);
     sleep(Duration::from_secs(2)).await;
     assert_eq!(polls(), before + 1);
