@@ -143,9 +143,10 @@ impl ColdTier {
         self.store.lock().as_ref().map(|store| ColdValues::new(store, self.load_max.clone()))
     }
 
-    /// Keeps the present values readable until [`ColdTier::release`].
-    pub(crate) fn hold(&self) {
+    /// Keeps the present values readable until [`ColdTier::release`]. Returns a pin of its own for the caller.
+    pub(crate) fn hold(&self) -> Option<ColdValues> {
         *self.held.lock() = self.pin();
+        self.pin()
     }
 
     pub(crate) fn release(&self) {

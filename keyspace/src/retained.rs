@@ -5,7 +5,9 @@
 
 use std::sync::{Arc, OnceLock};
 
-use crate::{revision::Revision, shared::SharedKeyspace, snapshot::Snapshot, store::Keyspace, tree::Tree};
+use crate::{
+    cold::ColdValues, revision::Revision, shared::SharedKeyspace, snapshot::Snapshot, store::Keyspace, tree::Tree,
+};
 
 /// The state of one publish. All txns of that publish share it, so that the writer copies the tree's nodes only once.
 #[derive(Debug)]
@@ -13,6 +15,7 @@ pub(crate) struct RetainedState {
     /// Set by the publish.
     tree: OnceLock<Tree>,
     shared: Arc<SharedKeyspace>,
+    replaced_file: Arc<OnceLock<ColdValues>>,
     _compaction_guard: Arc<()>,
 }
 
@@ -20,7 +23,7 @@ impl RetainedState {
     /// The state after the change at `position`.
     pub(crate) fn snapshot(&self, position: Revision) -> Snapshot<'_> {
         let tree = self.tree.get().expect("a txn is published before its ranges are read");
-        Snapshot::within_txn(tree, position, &self.shared)
+        Snapshot::within_txn(tree, position, &self.shared, &self.replaced_file)
     }
 }
 
@@ -30,6 +33,7 @@ impl Keyspace {
         let create = || RetainedState {
             tree: OnceLock::new(),
             shared: self.shared.clone(),
+            replaced_file: self.replaced_file.clone(),
             _compaction_guard: self.next_compaction_guard.clone(),
         };
         self.retained.get_or_insert_with(|| Arc::new(create())).clone()

@@ -5,7 +5,7 @@
 use std::{
     cell::{Cell, OnceCell},
     ops::ControlFlow,
-    sync::Arc,
+    sync::{Arc, OnceLock},
 };
 
 use forebay_proto::{Error, KeyRange};
@@ -45,8 +45,10 @@ pub struct Snapshot<'s> {
     kind: SnapshotKind,
     /// The lowest revision that was read at, for the check after the read.
     lowest: Cell<i64>,
-    /// The reason why [`Snapshot::load`] has failed. The wire errors of an evaluation have no room for it.
-    load_error: OnceCell<ValueError>,
+    /// The reason why the evaluation has failed, if the wire errors have no room for it.
+    failure: OnceCell<ValueError>,
+    /// For a retained state: set once another db file has replaced the one with its values.
+    replaced_file: Option<&'s OnceLock<ColdValues>>,
 }
 
 impl<'s> Snapshot<'s> {
@@ -57,13 +59,19 @@ impl<'s> Snapshot<'s> {
         shared: &'s SharedKeyspace,
         kind: SnapshotKind,
     ) -> Snapshot<'s> {
-        let position = Revision::end_of(revision);
-        Snapshot { tree, position, compacted, shared, kind, lowest: Cell::new(i64::MAX), load_error: OnceCell::new() }
+        let (position, lowest) = (Revision::end_of(revision), Cell::new(i64::MAX));
+        Snapshot { tree, position, compacted, shared, kind, lowest, failure: OnceCell::new(), replaced_file: None }
     }
 
     /// The state of a txn after the change at `position`. The caller makes sure that it reads nothing compacted.
-    pub(crate) fn within_txn(tree: &'s Tree, position: Revision, shared: &'s SharedKeyspace) -> Snapshot<'s> {
-        Snapshot { position, ..Snapshot::new(tree, position.main, -1, shared, SnapshotKind::Retained) }
+    pub(crate) fn within_txn(
+        tree: &'s Tree,
+        position: Revision,
+        shared: &'s SharedKeyspace,
+        replaced_file: &'s OnceLock<ColdValues>,
+    ) -> Snapshot<'s> {
+        let replaced_file = Some(replaced_file);
+        Snapshot { position, replaced_file, ..Snapshot::new(tree, position.main, -1, shared, SnapshotKind::Retained) }
     }
 
     /// Access to the values of these versions, if some are cold and the response contains values.
@@ -73,7 +81,9 @@ impl<'s> Snapshot<'s> {
         form: RecordForm,
     ) -> Option<ColdValues> {
         let may_be_cold = form == RecordForm::Full && self.shared.cold.is_used();
-        (may_be_cold && versions.into_iter().any(Version::is_cold)).then(|| self.shared.cold.values()).flatten()
+        let current = (may_be_cold && versions.into_iter().any(Version::is_cold)).then(|| self.shared.cold.values())?;
+        // This is read last, because the file may be replaced at any time.
+        self.replaced_file.and_then(OnceLock::get).cloned().or(current)
     }
 
     /// Loads the values of cold versions, for the few requests whose result depends on values. Waits for the disk.
@@ -87,16 +97,19 @@ impl<'s> Snapshot<'s> {
             (Ok(()), _) => Ok(()),
             (Err(error), SnapshotKind::Writing) => panic!("a txn needs a value that cannot be read: {error}"),
             (Err(ValueError::Compacted(_)), _) => Err(Error::Compacted),
-            (Err(error), _) => {
-                self.load_error.get_or_init(|| error);
-                Err(Error::Corrupt)
-            }
+            (Err(error), _) => Err(self.fail(error)),
         }
     }
 
-    /// Replaces the error of an evaluation by its reason, if [`Snapshot::load`] has failed.
+    /// Notes why an evaluation fails, and returns the error that stands for it until [`Snapshot::explain`].
+    pub(crate) fn fail(&self, reason: ValueError) -> Error {
+        self.failure.get_or_init(|| reason);
+        Error::Corrupt
+    }
+
+    /// Replaces the error of an evaluation by its reason, after [`Snapshot::fail`].
     pub(crate) fn explain<T>(&self, result: Result<T, Error>) -> Result<T, ReadError> {
-        result.map_err(|error| self.load_error.get().cloned().map_or(error.into(), ReadError::Value))
+        result.map_err(|error| self.failure.get().cloned().map_or(error.into(), ReadError::Value))
     }
 
     /// The current revision of the snapshot.

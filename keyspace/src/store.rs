@@ -4,13 +4,16 @@
 //! [`Keyspace::publish`] makes all changes since the last publish visible to all [`Reader`]s in one swap, so a batch of
 //! entries needs only one. Readers block the writer only for as long as they need to copy the pointers of one leaf.
 
-use std::{collections::VecDeque, sync::Arc};
+use std::{
+    collections::VecDeque,
+    sync::{Arc, OnceLock},
+};
 
 use forebay_proto::KeyRange;
 
 use crate::{
     batch::{Batch, Change},
-    cold::ValueStore,
+    cold::{ColdValues, ValueStore},
     compact::Compaction,
     reader::Reader,
     record::{Put, Version},
@@ -38,6 +41,8 @@ pub struct Keyspace {
     pub(crate) retained: Option<Arc<RetainedState>>,
     /// The next compaction removes nothing while others have a reference to this.
     pub(crate) next_compaction_guard: Arc<()>,
+    /// Gets the values of the db file before that is replaced, for the retained states.
+    pub(crate) replaced_file: Arc<OnceLock<ColdValues>>,
     /// Entries of the db file that have a revision but no key, ascending. A restored snapshot may contain them.
     pub(crate) placeholders: Arc<[Revision]>,
     /// Versions that a compaction before the restore should have removed, ascending for each key. The next compaction
@@ -88,6 +93,7 @@ impl Keyspace {
             compactions: VecDeque::new(),
             retained: None,
             next_compaction_guard: Arc::default(),
+            replaced_file: Arc::default(),
             placeholders,
             leftovers,
             scratch: Vec::new(),
@@ -192,9 +198,11 @@ impl Keyspace {
     }
 
     /// Call this before the db file is replaced by that of a leader's snapshot. Until [`Keyspace::replace`], readers
-    /// get the values of the present state from the old file.
+    /// get the values of the present state from the old file. The ranges of applied txns do so afterwards too.
     pub fn hold_values(&self) {
-        self.shared.cold.hold();
+        if let Some(values) = self.shared.cold.hold() {
+            self.replaced_file.get_or_init(|| values);
+        }
     }
 
     /// Replaces the content with that of a keyspace restored from a leader's snapshot. Existing readers continue with

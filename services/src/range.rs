@@ -35,7 +35,7 @@ use forebay_edge::{
     listener::{MemoryExhausted, MemoryPermit, RequestMemory},
 };
 
-pub use self::evaluation::{blocking_keys, evaluate_blocking, finish_txn, txn_blocking_keys};
+pub use self::evaluation::{TxnResultPermit, blocking_keys, evaluate_blocking, finish_txn, txn_blocking_keys};
 use crate::{
     disk_threads::{self, DiskWork},
     unread::end_if_unread,

@@ -26,6 +26,6 @@ pub use self::{
     response::Response,
     txn::{
         OpResult, TxnResult, compares_value_ranges, depends_on_values, dry_run, is_read_only, is_serializable, ranges,
-        txn, txn_read,
+        txn, txn_read, txn_read_checked,
     },
 };

@@ -11,7 +11,10 @@ use forebay_proto::{
 use prost::Message as _;
 
 use super::*;
-use crate::{CompactStep, Keyspace, Reader, RecordForm, check};
+use crate::{
+    CompactStep, Keyspace, Reader, RecordForm, check,
+    cold::{ReadError, ValueError},
+};
 
 fn bytes(text: &str) -> Bytes {
     Bytes::copy_from_slice(text.as_bytes())
@@ -302,4 +305,16 @@ fn a_range_sees_only_the_earlier_changes_of_its_txn_even_after_later_txns_and_a_
     let expected = [("k000", 1000), ("k300", 700), ("a", 701), ("a", 1)].map(|(key, count)| (bytes(key), count));
     assert_eq!(pages.collect::<Vec<_>>(), expected);
     assert!(matches!(keyspace.compact_step(10_000), CompactStep::Finished(..)));
+}
+
+#[test]
+fn a_read_only_txn_ends_when_the_check_of_its_length_fails() {
+    let reader = store(&[("a", &"v".repeat(1000))]).reader();
+    let check = |needed| if needed < 2500 { Ok(()) } else { Err(ValueError::NoMemory { needed, limit: 2500 }) };
+    let read = |ranges| {
+        let request = of(vec![range_op("a", 0); ranges]);
+        reader.evaluate_loading(|snapshot| txn_read_checked(snapshot, &request, check))
+    };
+    assert_eq!(read(3).unwrap().responses.len(), 3);
+    assert!(matches!(read(100), Err(ReadError::Value(ValueError::NoMemory { needed: 3000..3200, .. }))));
 }

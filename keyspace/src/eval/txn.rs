@@ -14,8 +14,9 @@ use super::{
     delete::{DeleteRangeResult, delete_range},
     put::{self, Leases, PutResult},
     range::{RangeResult, range},
+    response::Response as _,
 };
-use crate::{record::Version, snapshot::Snapshot, store::WriteTxn};
+use crate::{cold::ValueError, record::Version, snapshot::Snapshot, store::WriteTxn};
 
 /// The result of a Txn.
 #[derive(Clone, Debug)]
@@ -94,17 +95,31 @@ pub fn txn(txn: &mut WriteTxn<'_>, leases: &impl Leases, request: &TxnRequest) -
     let plan = TxnPlan::checked(&txn.snapshot(), leases, request)?;
     let mut ranges = Vec::new();
     let result = plan.write(txn, &mut ranges);
-    Ok(AppliedTxn { result: TxnResult { revision: txn.revision(), ..result }, ranges })
+    Ok(AppliedTxn::new(TxnResult { revision: txn.revision(), ..result }, ranges))
 }
 
 /// Evaluates a read-only Txn, see [`is_read_only`].
 pub fn txn_read(snapshot: &Snapshot<'_>, request: &TxnRequest) -> Result<TxnResult, Error> {
+    txn_read_checked(snapshot, request, |_| Ok(()))
+}
+
+/// Does the same as [`txn_read`], but ends early if `check` fails. That gets the length of the response so far, between
+/// two ranges. [`Reader::evaluate_loading`](crate::Reader::evaluate_loading) returns its error.
+pub fn txn_read_checked(
+    snapshot: &Snapshot<'_>,
+    request: &TxnRequest,
+    check: impl Fn(usize) -> Result<(), ValueError>,
+) -> Result<TxnResult, Error> {
     let TxnPlan { succeeded, steps } = TxnPlan::checked(snapshot, &|_| true, request)?;
-    let read = |step| match step {
-        TxnStep::Range(request) => range(snapshot, request).map(OpResult::Range),
-        _ => unreachable!("a txn that is read only has nothing but ranges"),
-    };
-    let responses = steps.into_iter().map(read).collect::<Result<_, Error>>()?;
+    let (mut responses, mut len) = (Vec::with_capacity(steps.len()), 0);
+    for step in steps {
+        let TxnStep::Range(request) = step else { unreachable!("a txn that is read only has nothing but ranges") };
+        if let Some(OpResult::Range(previous)) = responses.last() {
+            len += previous.body_len();
+            check(len).map_err(|error| snapshot.fail(error))?;
+        }
+        responses.push(OpResult::Range(range(snapshot, request)?));
+    }
     Ok(TxnResult { revision: snapshot.revision(), succeeded, responses })
 }
 

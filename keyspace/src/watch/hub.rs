@@ -44,10 +44,9 @@ pub(super) fn kind_of(version: &Version) -> u8 {
     if version.is_tombstone() { kind::DELETE } else { kind::PUT }
 }
 
-/// Returns true if the changes delete keys in ascending order.
-fn is_range_delete(changes: &[Change]) -> bool {
-    changes.iter().all(|change| change.version.is_tombstone())
-        && changes.is_sorted_by_key(|change| change.version.key())
+/// Returns true if two changes may follow each other in the delete of a range.
+fn continues_delete(Change { version: one, .. }: &Change, Change { version: next, .. }: &Change) -> bool {
+    one.is_tombstone() && next.is_tombstone() && one.key() <= next.key()
 }
 
 /// A delete of at least this many keys is large.
@@ -364,13 +363,29 @@ impl SharedHub {
     }
 }
 
+impl TouchedGroup {
+    /// Adds these changes to the earlier ones of their group. `position` is the group's place in `touched`.
+    fn add_to(self, touched: &mut Vec<TouchedGroup>, position: &mut u32) {
+        if *position == UNTOUCHED {
+            *position = narrow(touched.len());
+            return touched.push(self);
+        }
+        let run = &mut touched[*position as usize];
+        (run.end, run.bytes, run.kinds) = (self.end, run.bytes.saturating_add(self.bytes), run.kinds | self.kinds);
+    }
+}
+
 impl HubState {
     /// Puts some changes of the batch, which begin at index `start`, into the mailboxes of their watchers. They are one
     /// revision, or several that go into one response. Returns the number of deliveries.
     fn deliver(&mut self, batch: &Arc<Batch>, start: usize, changes: &[Change], wakes: &mut Vec<Arc<Mailbox>>) -> i64 {
-        match changes.len() >= LARGE_DELETE.max(self.index.groups()) && is_range_delete(changes) {
-            true => self.touch_by_group(start, changes),
-            false => self.touch_by_change(start, changes),
+        let mut at = start;
+        for part in changes.chunk_by(continues_delete) {
+            match part.len() >= LARGE_DELETE.max(self.index.groups()) {
+                true => self.touch_by_group(at, part),
+                false => self.touch_by_change(at, part),
+            }
+            at += part.len();
         }
         let HubState { index, entries, touched, unsynced, .. } = self;
         let (first, last) = (revision_of(&changes[0]), revision_of(&changes[changes.len() - 1]));
@@ -413,15 +428,9 @@ impl HubState {
         let HubState { index, touched, .. } = self;
         for (at, change) in (narrow(start)..).zip(changes) {
             let bytes = u32::try_from(change.event_len(true)).unwrap_or(u32::MAX);
+            let kinds = kind_of(&change.version);
             index.stab(change.version.key(), |id, group| {
-                if group.touched == UNTOUCHED {
-                    group.touched = narrow(touched.len());
-                    touched.push(TouchedGroup { group: id, start: at, end: at, bytes: 0, kinds: 0 });
-                }
-                let run = &mut touched[group.touched as usize];
-                run.end = at + 1;
-                run.bytes = run.bytes.saturating_add(bytes);
-                run.kinds |= kind_of(&change.version);
+                TouchedGroup { group: id, start: at, end: at + 1, bytes, kinds }.add_to(touched, &mut group.touched);
             });
         }
     }
@@ -433,13 +442,12 @@ impl HubState {
         changes
             .iter()
             .for_each(|change| bytes_before.push(bytes_before[bytes_before.len() - 1] + change.event_len(true)));
-        for (group, span) in self.index.spans() {
-            let run = span.within(changes, |change| change.version.key());
-            if !run.is_empty() {
-                let bytes = u32::try_from(bytes_before[run.end] - bytes_before[run.start]).unwrap_or(u32::MAX);
-                let (start, end) = (narrow(start + run.start), narrow(start + run.end));
-                self.touched.push(TouchedGroup { group, start, end, bytes, kinds: kind::DELETE });
-            }
+        let runs = self.index.spans().map(|(group, span)| (group, span.within(changes, |change| change.version.key())));
+        for (group, run) in runs.filter(|(_, run)| !run.is_empty()).collect::<Vec<_>>() {
+            let bytes = u32::try_from(bytes_before[run.end] - bytes_before[run.start]).unwrap_or(u32::MAX);
+            let (start, end) = (narrow(start + run.start), narrow(start + run.end));
+            TouchedGroup { group, start, end, bytes, kinds: kind::DELETE }
+                .add_to(&mut self.touched, &mut self.index.get_mut(group).touched);
         }
     }
 

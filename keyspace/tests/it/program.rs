@@ -187,6 +187,34 @@ impl PinnedRecords for PinnedFile {
 /// Allows every value to be evicted from memory.
 const NONE_KEPT: KeptValues = KeptValues { shorter_than: 0, of_keys: |_| false };
 
+#[test]
+fn the_range_of_an_applied_txn_reads_the_db_file_that_a_snapshot_has_replaced() {
+    let (mut keyspace, file) = (Keyspace::new(), Arc::new(File::default()));
+    keyspace.set_store(file.clone());
+    let value = Bytes::from(vec![b'v'; 1000]);
+    keyspace.write().put(b"a", &value, 0);
+    keyspace.publish();
+    let version = keyspace.snapshot().get(b"a", 2).unwrap();
+    *file.0.lock() = Arc::new([(version.revision(), version.record().to_vec())].into());
+    Evictor::new(keyspace.reader(), NONE_KEPT).evict(u64::MAX, 2);
+    let range = Request::RequestRange(RangeRequest { key: "a".into(), ..Default::default() });
+    let request = TxnRequest { success: vec![RequestOp { request: Some(range) }], ..Default::default() };
+    let applied = eval::txn(&mut keyspace.write(), &leases, &request).unwrap();
+    keyspace.publish();
+
+    let mut restored = Keyspace::new();
+    restored.write().put(b"b", b"", 0);
+    restored.publish();
+    keyspace.hold_values();
+    *file.0.lock() = Records::default();
+    keyspace.replace(restored);
+    let mut result = applied.finish();
+    assert!(result.is_cold());
+    result.load().unwrap();
+    let [eval::OpResult::Range(range)] = &result.responses[..] else { panic!("{result:?}") };
+    assert_eq!(range.kvs[0].value(), value);
+}
+
 /// A keyspace and its reference.
 struct KeyspaceAndModel {
     keyspace: Keyspace,

@@ -13,9 +13,13 @@ use forebay_keyspace::{
     eval::{self, RangeChunk, RangeChunks, RangeResult, Response as _, TxnResult},
 };
 use forebay_proto::{Error, NestingError, decode_txn, etcdserverpb::*, txn_operations};
-use forebay_services::{disk_threads, range};
-use futures::stream;
+use forebay_services::{
+    disk_threads,
+    range::{self, TxnResultPermit},
+};
+use futures::{FutureExt as _, future::OptionFuture, stream};
 use http::request::Parts;
+use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
 
 use super::{delete_room, learner_refusal, rights};
@@ -116,7 +120,13 @@ impl ReadTimer<'_> {
 ///
 /// A long response is written when there is memory for it. Its HTTP header is sent before that, because a gateway in
 /// front of this member treats a call without a header as still in progress.
-async fn reply<R>(member: &Member, parts: &Parts, mut result: R, effect: Effect) -> Result<Response, Status>
+async fn reply<R>(
+    member: &Member,
+    parts: &Parts,
+    mut result: R,
+    room: Option<TxnResultPermit>,
+    effect: Effect,
+) -> Result<Response, Status>
 where
     R: eval::Response + Send + 'static,
 {
@@ -152,18 +162,27 @@ where
         return disk_threads::spawn(checked_write).await.map_err(task_failed)?.map(grpc::reply);
     }
     let (member, memory) = (member.clone(), RequestMemory::of(&parts.extensions));
-    let written = stream::once(async move {
+    let has_room = room.is_some();
+    let written = async move {
         // Loaded values are in memory beside the message.
         let bytes = if is_cold { 2 * len } else { len };
         let permit = memory.hold(bytes).await;
+        drop(room);
         member.memory().check_response(memory.needed_for(bytes)).map_err(|error| effect.status(error))?;
         let written = match is_cold {
             true => disk_threads::spawn_for(&permit, write).await,
             false => tokio::task::spawn_blocking(write).await,
         };
         Ok(permit.with(written.map_err(task_failed)??))
-    });
-    Ok(grpc::respond(Body::grpc_stream(written)))
+    };
+    let written = match has_room {
+        // Other txns wait for the room, and the body is not polled while its client does not read.
+        true => {
+            AbortOnDropHandle::new(tokio::spawn(written)).map(|written| written.map_err(task_failed)?).left_future()
+        }
+        false => written.right_future(),
+    };
+    Ok(grpc::respond(Body::grpc_stream(stream::once(written))))
 }
 
 /// The effect that a request has had before its response is created.
@@ -175,8 +194,8 @@ enum Effect {
 
 impl Effect {
     /// The status for a response that cannot be created. If the write was applied nevertheless, the message says so.
-    fn status(self, error: ValueError) -> Status {
-        let status = range::value_error_status(error);
+    fn status(self, error: impl Into<ReadError>) -> Status {
+        let status = range::read_error_status(error.into());
         match self {
             Effect::Read => status,
             Effect::Applied => {
@@ -228,7 +247,7 @@ pub(super) async fn put(member: &Member, request: Request) -> Result<Response, S
     let Outcome::Put(result) = member.propose(&caller, request, deadline).await? else {
         unreachable!("a put was proposed")
     };
-    reply(member, &parts, result, Effect::Applied).await
+    reply(member, &parts, result, None, Effect::Applied).await
 }
 
 pub(super) async fn delete_range(member: &Member, request: Request) -> Result<Response, Status> {
@@ -241,7 +260,7 @@ pub(super) async fn delete_range(member: &Member, request: Request) -> Result<Re
     let Outcome::DeleteRange(result) = member.propose(&caller, request, deadline).await? else {
         unreachable!("a deletion was proposed")
     };
-    reply(member, &parts, result, Effect::Applied).await
+    reply(member, &parts, result, None, Effect::Applied).await
 }
 
 pub(super) async fn txn(member: &Member, request: Request) -> Result<Response, Status> {
@@ -270,8 +289,10 @@ pub(super) async fn txn(member: &Member, request: Request) -> Result<Response, S
     let Outcome::Txn(applied) = member.propose(&caller, request, deadline).await? else {
         unreachable!("a txn was proposed")
     };
-    let result = range::finish_txn(applied).await.map_err(task_failed)?;
-    reply(member, &parts, if is_wrapped { release_differences::unwrap(result) } else { result }, Effect::Applied).await
+    let finished = range::finish_txn(applied, |len| member.memory().check_response(len)).await;
+    let (result, room) = finished.map_err(|error| Effect::Applied.status(error))?;
+    let result = if is_wrapped { release_differences::unwrap(result) } else { result };
+    reply(member, &parts, result, room, Effect::Applied).await
 }
 
 fn as_delete(request: &request_op::Request) -> Option<&DeleteRangeRequest> {
@@ -327,16 +348,23 @@ async fn read(member: &Member, parts: &Parts, txn: TxnRequest, deadline: Deadlin
     let txn = Arc::new(txn);
     let (shared_member, shared_txn) = (member.clone(), txn.clone());
     let evaluate = move || -> Result<TxnResult, ReadError> {
-        let result = shared_member.reader().evaluate_loading(|snapshot| eval::txn_read(snapshot, &shared_txn))?;
+        // This thread has the last reference once the call is given up.
+        let check = |len| match Arc::strong_count(&shared_txn) {
+            1 => Err(ValueError::Unavailable("the client has gone".to_owned())),
+            _ => shared_member.memory().check_response(len),
+        };
+        let result =
+            shared_member.reader().evaluate_loading(|snapshot| eval::txn_read_checked(snapshot, &shared_txn, check))?;
         OperationCounts::txn(&shared_txn, &result).count(&shared_member.metrics().apply);
         Ok(result)
     };
     let keys = range::txn_blocking_keys(&txn, member.reader());
+    let room = OptionFuture::from(keys.map(TxnResultPermit::of_read)).await;
     let result = off_thread(member, &txn, keys, evaluate).await?.map_err(range::read_error_status)?;
     member.auth().confirm(&caller)?;
     let size = result.encoded_len(&member.header_at(result.revision()));
     read.end("read-only txn ", &describe::Txn(&txn), &format_args!("size:{size}"));
-    reply(member, parts, result, Effect::Read).await
+    reply(member, parts, result, room, Effect::Read).await
 }
 
 pub(super) async fn compact(member: &Member, request: Request) -> Result<Response, Status> {

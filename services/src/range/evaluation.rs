@@ -5,16 +5,20 @@ use std::sync::LazyLock;
 use bytes::Bytes;
 use forebay_keyspace::{
     RangeSize, Reader, check,
+    cold::{ReadError, ValueError},
     eval::{self, AppliedTxn, TxnResult},
 };
 use forebay_proto::{
-    KeyRange,
+    Error, KeyRange,
     etcdserverpb::{
         RangeRequest, TxnRequest,
         range_request::{SortOrder, SortTarget},
     },
 };
-use tokio::{sync::Semaphore, task::JoinError};
+use tokio::{
+    sync::{Semaphore, SemaphorePermit},
+    task::JoinError,
+};
 
 /// A range of at most this many keys is read on the thread of its request. A larger one would delay other requests on
 /// that thread, so it is read on a thread for blocking work.
@@ -28,6 +32,27 @@ const KEYS_AT_ONCE: u32 = 1_000_000;
 const QUEUE_KEYS: [u64; 3] = [30_000, 100_000, 300_000];
 /// The keys that one queue may evaluate in a turn, so that a queue of small ranges gets as much time as the others.
 const TURN_KEYS: u64 = 500_000;
+/// The turn of a write txn ends with the range with which it reaches this many keys.
+const TXN_TURN_KEYS: u64 = 100_000;
+/// The keys in the results of long txns whose responses have no memory yet. One txn counts as a quarter at most.
+const TXN_RESULT_KEYS: u32 = 1_000_000;
+
+static OF_READS: Evaluations = Evaluations::new();
+/// Apart from reads, because the write is already applied, and compactions wait for its ranges.
+static OF_WRITES: Evaluations = Evaluations::new();
+
+/// The room for the result of a long txn. Keep it until the response has its memory, because nothing else counts the
+/// result.
+pub struct TxnResultPermit {
+    _keys: SemaphorePermit<'static>,
+}
+
+impl TxnResultPermit {
+    /// Waits for room for the result of a read-only txn. `keys` is from [`txn_blocking_keys`].
+    pub async fn of_read(keys: u64) -> TxnResultPermit {
+        OF_READS.reserve_result(keys).await
+    }
+}
 
 /// Returns `None` if a range can be evaluated on the thread of its request, and otherwise about how many keys its
 /// evaluation collects.
@@ -49,19 +74,38 @@ pub fn txn_blocking_keys(txn: &TxnRequest, reader: &Reader) -> Option<u64> {
     of_long_ranges.max(Some(visited).filter(|visited| *visited > QUICK_TXN_KEYS))
 }
 
-/// Evaluates the ranges of a write txn, on a thread for blocking work if they are long together.
-pub async fn finish_txn(txn: AppliedTxn) -> Result<TxnResult, JoinError> {
-    /// Apart from reads, because the write is already applied, and compactions wait for its ranges.
-    static OF_WRITES: Evaluations = Evaluations::new();
-    let mut visited = 0;
+/// Evaluates the ranges of a write txn. If they are long together, they take turns with those of other txns on a thread
+/// for blocking work. The work ends if the future is dropped, or if `check` refuses the length of the response so far.
+pub async fn finish_txn(
+    mut txn: AppliedTxn,
+    check: impl Fn(usize) -> Result<(), ValueError>,
+) -> Result<(TxnResult, Option<TxnResultPermit>), ReadError> {
+    let (mut count, mut keys) = next_turn(&txn);
+    if keys <= INLINE_KEYS {
+        return Ok((txn.finish(), None));
+    }
+    let is_last = |txn: &AppliedTxn, count| count == txn.range_sizes().len();
+    let permit = OF_WRITES.reserve_result(if is_last(&txn, count) { keys } else { u64::MAX }).await;
+    let mut len = 0;
+    while !is_last(&txn, count) {
+        let turn = move || (len + txn.evaluate_next(count), txn);
+        (len, txn) = OF_WRITES.evaluate(keys, turn).await.map_err(|_| Error::Stopped)?;
+        check(len)?;
+        (count, keys) = next_turn(&txn);
+    }
+    Ok((OF_WRITES.evaluate(keys, || txn.finish()).await.map_err(|_| Error::Stopped)?, Some(permit)))
+}
+
+/// Returns the number of ranges in the next turn of a txn, and about how many keys they visit.
+fn next_turn(txn: &AppliedTxn) -> (usize, u64) {
+    let (mut count, mut visited) = (0, 0);
     for (request, RangeSize { keys, changed }) in txn.range_sizes() {
-        visited += keys.min(collected_max(request)) + changed;
-        // Measuring takes time too, and more keys would not change the txn's turn.
-        if visited >= u64::from(KEYS_AT_ONCE) {
+        (count, visited) = (count + 1, visited + keys.min(collected_max(request)) + changed);
+        if visited >= TXN_TURN_KEYS {
             break;
         }
     }
-    if visited <= INLINE_KEYS { Ok(txn.finish()) } else { OF_WRITES.evaluate(visited, || txn.finish()).await }
+    (count, visited)
 }
 
 /// The most keys that a range collects, however many it has.
@@ -89,7 +133,6 @@ pub async fn evaluate_blocking<T: Send + 'static>(
     keys: u64,
     evaluate: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, JoinError> {
-    static OF_READS: Evaluations = Evaluations::new();
     OF_READS.evaluate(keys, evaluate).await
 }
 
@@ -101,6 +144,7 @@ pub async fn evaluate_blocking<T: Send + 'static>(
 struct Evaluations {
     keys: Semaphore,
     queues: [Semaphore; QUEUE_KEYS.len() + 1],
+    txn_results: Semaphore,
 }
 
 impl Evaluations {
@@ -108,7 +152,13 @@ impl Evaluations {
         Evaluations {
             keys: Semaphore::const_new(KEYS_AT_ONCE as usize),
             queues: [const { Semaphore::const_new(TURN_KEYS as usize) }; _],
+            txn_results: Semaphore::const_new(TXN_RESULT_KEYS as usize),
         }
+    }
+
+    async fn reserve_result(&'static self, keys: u64) -> TxnResultPermit {
+        let keys = self.txn_results.acquire_many(keys.min(u64::from(TXN_RESULT_KEYS / 4)) as u32).await;
+        TxnResultPermit { _keys: keys.expect("the semaphore is never closed") }
     }
 
     async fn evaluate<T: Send + 'static>(
@@ -193,16 +243,48 @@ mod tests {
         assert!(last < 60 + 40, "{} large ones came first", last - 59);
     }
 
-    #[tokio::test]
-    async fn the_ranges_of_a_write_txn_do_not_wait_for_reads() {
+    /// Returns a txn with this many ranges, each too long for the thread of its request.
+    fn applied_txn(ranges: usize) -> AppliedTxn {
         let mut keyspace = Keyspace::new();
         for n in 0..=INLINE_KEYS {
             keyspace.write().put(&n.to_be_bytes(), b"", 0);
         }
-        let success = vec![RequestOp { request: Some(Request::RequestRange(everything())) }];
+        let success = vec![RequestOp { request: Some(Request::RequestRange(everything())) }; ranges];
         let applied =
             eval::txn(&mut keyspace.write(), &|_| true, &TxnRequest { success, ..Default::default() }).unwrap();
         keyspace.publish();
+        applied
+    }
+
+    #[tokio::test]
+    async fn a_long_write_txn_takes_turns_with_others_and_ends_at_its_memory_limit() {
+        let (long, short, turns) = (applied_txn(100_000), applied_txn(25), AtomicUsize::new(0));
+        let check = |needed| match turns.fetch_add(1, SeqCst) {
+            ..30 => Ok(()),
+            _ => Err(ValueError::NoMemory { needed, limit: 0 }),
+        };
+        let others = async { (finish_txn(short, |_| Ok(())).await.unwrap().0, turns.load(SeqCst)) };
+        let (refused, (result, turns_before)) = tokio::join!(finish_txn(long, check), others);
+        assert!(turns_before < 30, "the short txn has waited for {turns_before} turns");
+        let is_whole =
+            |op: &eval::OpResult| matches!(op, eval::OpResult::Range(range) if range.kvs.len() as u64 > INLINE_KEYS);
+        assert!(result.responses.len() == 25 && result.responses.iter().all(is_whole));
+        let Err(ReadError::Value(ValueError::NoMemory { needed, .. })) = refused else { panic!("no refusal") };
+        assert!(needed > 31 * 8 * TXN_TURN_KEYS as usize, "{needed} bytes are not those of all turns");
+    }
+
+    #[tokio::test]
+    async fn the_results_of_long_txns_wait_for_room() {
+        let four = futures::future::join_all([u64::MAX; 4].map(TxnResultPermit::of_read)).await;
+        let mut fifth = std::pin::pin!(TxnResultPermit::of_read(QUICK_TXN_KEYS));
+        assert!(futures::poll!(&mut fifth).is_pending());
+        drop(four);
+        assert!(futures::poll!(fifth).is_ready());
+    }
+
+    #[tokio::test]
+    async fn the_ranges_of_a_write_txn_do_not_wait_for_reads() {
+        let applied = applied_txn(1);
         let (releases, reads): (Vec<_>, Vec<_>) = (0..2)
             .map(|_| {
                 let (release, released) = std::sync::mpsc::channel::<()>();
@@ -210,7 +292,7 @@ mod tests {
             })
             .unzip();
         tokio::task::yield_now().await;
-        let finished = tokio::time::timeout(std::time::Duration::from_secs(30), finish_txn(applied)).await;
+        let finished = tokio::time::timeout(std::time::Duration::from_secs(30), finish_txn(applied, |_| Ok(()))).await;
         assert!(finished.is_ok() && !reads.iter().any(|read| read.is_finished()));
         drop(releases);
     }

@@ -253,6 +253,37 @@ fn a_large_delete_reaches_exactly_the_watchers_of_its_keys() {
 }
 
 #[test]
+fn large_deletes_between_other_changes_reach_their_watchers_in_order() {
+    let name = |number: usize| format!("k{number:03}");
+    let mut keyspace = Keyspace::new();
+    for number in 0..900 {
+        keyspace.write().put(name(number).as_bytes(), b"v", 0);
+    }
+    keyspace.publish();
+    let hub = Hub::new(Arc::new(keyspace.reader()), 0);
+    let clients =
+        [(0..999, vec![]), (290..610, vec![]), (290..610, vec![1]), (700..701, vec![0])].map(|(keys, filters)| {
+            let (mut client, key, range_end) = (Client::new(&hub), name(keys.start).into(), name(keys.end).into());
+            client.watch(WatchCreateRequest { key, range_end, filters: filters.clone(), ..Default::default() });
+            (client, keys, filters)
+        });
+    let mut txn = keyspace.write();
+    txn.put(b"k400", b"w", 0);
+    txn.delete_range(&KeyRange::Range("k600".into(), "k900".into()));
+    txn.delete_range(&KeyRange::Range("k000".into(), "k300".into()));
+    txn.put(b"k500", b"w", 0);
+    txn.end();
+    hub.publish(&keyspace.publish().expect("keys were changed"));
+    for (mut client, keys, filters) in clients {
+        let changed = [400].into_iter().chain(600..900).chain(0..300).chain([500]);
+        let is_wanted = |number: &usize| keys.contains(number) && filters != [i32::from(!(300..600).contains(number))];
+        let events = client.read().into_iter().flat_map(|response| response.events);
+        let seen: Vec<Bytes> = events.map(|event| event.kv.unwrap().key).collect();
+        assert_eq!(seen, changed.filter(is_wanted).map(name).collect::<Vec<_>>(), "{keys:?} {filters:?}");
+    }
+}
+
+#[test]
 fn watchers_that_resume_at_a_large_delete_do_not_occupy_the_thread() {
     let (_keyspace, hub) = with_large_delete(20_000, |_| {});
     let yields = |request: WatchCreateRequest| {
