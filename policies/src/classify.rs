@@ -192,7 +192,7 @@ spec:
         for &rpc in Rpc::ALL {
             assert_eq!(rule(&policy, &root, rpc, &[], 0).0, "forebay-admin", "{rpc}");
             let own = rule(&policy, &client, rpc, &[], 0).0.starts_with("forebay-");
-            assert_eq!(own, rpc.is_reserved(), "{rpc}");
+            assert_eq!(own, rpc.is_reserved() || matches!(rpc, Rpc::Unlock | Rpc::Resign), "{rpc}");
         }
     }
 

@@ -51,7 +51,7 @@ impl<'a> Request<'a> {
             writes: 0,
             limit: 0,
             answer: RangeContent::Objects,
-            elects: false,
+            elects: matches!(rpc, Rpc::Unlock | Rpc::Resign),
             watchers: 0,
             scanned: ScannedObjects::default(),
         }

@@ -16,6 +16,7 @@ use tonic::Status;
 
 use super::{
     ActivePolicy, Admission, AdmissionState,
+    charge::long_wait_limit,
     identity::TokenId,
     memory,
     namespace::{ClientNamespace, confine},
@@ -127,16 +128,10 @@ impl<S: Handler> AdmitLayer<S> {
             let refuse = |_| AdmissionError::Refused(shared.reporter.refuse(&admitted, &Refusal::no_memory(), began));
             reserved.grow(added, Duration::ZERO).boxed().await.map_err(refuse)?;
         }
-        let login_permit = match admitted.login() {
-            Some((address, user)) => {
-                let login_permit = shared.logins.acquire(address, user, &admitted.message).boxed().await;
-                let login_permit = login_permit
-                    .map_err(|refusal| AdmissionError::Refused(shared.reporter.refuse(&admitted, &refusal, began)))?;
-                began = Instant::now();
-                Some(login_permit)
-            }
-            None => None,
-        };
+        if let Some((address, user)) = admitted.login() {
+            let refuse = |refusal| AdmissionError::Refused(shared.reporter.refuse(&admitted, &refusal, began));
+            shared.logins.check(address, user, &admitted.message).map_err(refuse)?;
+        }
         let AdmittedRequest { class, cost, policy: active_policy, .. } = &*admitted;
         let wait_max = super::wait_limit(began, call.deadline);
         let charge = match Charge::free(&active_policy.policy, class) {
@@ -162,12 +157,24 @@ impl<S: Handler> AdmitLayer<S> {
                 return Err(AdmissionError::Refused(response));
             }
         };
-        let admitted_call =
-            AdmittedCall::new(shared, Arc::clone(&admitted), began, receipt, (reserved, login_permit), namespace);
+        let mut admitted_call = AdmittedCall::new(shared, Arc::clone(&admitted), began, receipt, reserved, namespace);
         if !wait.is_zero() {
             admitted.waits.rate(wait);
             shared.metrics.rate_wait.observe(wait.as_secs_f64());
+            // Otherwise calls that give up would keep the places of a long line.
+            admitted_call.returns_rate = long_wait_limit(&admitted).is_some();
             time::sleep(wait).boxed().await;
+            admitted_call.returns_rate = false;
+        }
+        // The permit comes after the wait, because other clients may have the same address.
+        if let Some((address, user)) = admitted.login() {
+            match shared.logins.acquire(address, user, &admitted.message).boxed().await {
+                Ok(permit) => admitted_call.login_permit = Some(permit),
+                Err(refusal) => {
+                    admitted_call.withdraw();
+                    return Err(AdmissionError::Refused(shared.reporter.refuse(&admitted, &refusal, began)));
+                }
+            }
         }
         active_policy.admit(class.rule);
         call.message = admitted.message.clone();

@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use forebay_policies::{Charge, ChargeDecision, Limit, LimitRefusal, OnLimit, Policy};
+use forebay_policies::{Charge, ChargeDecision, Limit, LimitRefusal, OnLimit, Policy, Rpc};
 use futures::FutureExt as _;
 use parking_lot::Mutex;
 use tokio::{
@@ -26,6 +26,10 @@ const FLOW_WAITERS_MIN: usize = 32;
 const ALL_WAITERS_MAX: usize = 2_000;
 /// The pause between two attempts of a page that waits for other requests. An attempt may end at once.
 const ATTEMPT_PAUSE: Duration = Duration::from_millis(100);
+/// How long a login may wait for its rate, and a request that waits for a lock or releases it. At the built-in rates,
+/// 10,000 of a client wait then.
+const LOGIN_WAIT_MAX: Duration = Duration::from_secs(500);
+const LOCK_WAIT_MAX: Duration = Duration::from_secs(10);
 
 impl AdmissionState {
     /// Charges a request. If the end of another request may make room for it, this waits for that end.
@@ -33,7 +37,10 @@ impl AdmissionState {
     /// A later page of a list gets more than one attempt, because after a refusal its client would begin the list
     /// again, and never get further. Each attempt joins the end of the line, so that others keep their chance.
     pub(super) async fn charge(&self, began: Instant, admitted: &AdmittedRequest, deadline: Option<Instant>) -> Charge {
-        let wait_max = wait_limit(began, deadline);
+        let wait_max = match long_wait_limit(admitted) {
+            Some(limit) => deadline.map_or(limit, |deadline| limit.min(deadline.saturating_duration_since(began))),
+            None => wait_limit(began, deadline),
+        };
         let mut charge = self.try_charge(began, admitted, wait_max, &self.settlement_waiters.limit).await;
         if !is_later_page(admitted) {
             return charge;
@@ -90,6 +97,13 @@ impl AdmissionState {
         let (policy, request) = (&admitted.policy.policy, admitted.request());
         self.accounts.lock().spend(now(), policy, &admitted.class, &request, request.bytes).unwrap_or_default()
     }
+}
+
+/// Returns how long a request may wait for a built-in rate, if its client would not recover from a refusal. Requests
+/// that take locks wait less, so they leave room for those that release them.
+pub(super) fn long_wait_limit(admitted: &AdmittedRequest) -> Option<Duration> {
+    let follows_lock = admitted.summary.as_ref().is_some_and(|summary| summary.follows_lock && summary.elects());
+    if admitted.rpc == Rpc::Authenticate { Some(LOGIN_WAIT_MAX) } else { follows_lock.then_some(LOCK_WAIT_MAX) }
 }
 
 /// Returns true for a range with a limit and a revision, as clients send for each page after the first.

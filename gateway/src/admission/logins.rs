@@ -57,8 +57,13 @@ impl LoginLimiter {
     ) -> Result<OwnedSemaphorePermit, Refusal> {
         let shard = self.hasher.hash_one(host_address(address)) as usize % SHARDS;
         let permit = Arc::clone(&self.shards[shard]).acquire_owned().await.expect("the semaphore is never closed");
+        self.check(address, user, message).map(|()| permit)
+    }
+
+    /// Fails like [`LoginLimiter::acquire`], without waiting.
+    pub(super) fn check(&self, address: IpAddr, user: &[u8], message: &[u8]) -> Result<(), Refusal> {
         let wait = self.failed.lock().wait(now(), address, user, message);
-        if wait.is_zero() { Ok(permit) } else { Err(Refusal::guesses(wait)) }
+        if wait.is_zero() { Ok(()) } else { Err(Refusal::guesses(wait)) }
     }
 }
 

@@ -50,8 +50,10 @@ pub(super) struct AdmittedCall<S: Deref<Target = AdmissionState> = Arc<Admission
     shared: S,
     admitted: Arc<AdmittedRequest>,
     receipt: Option<Receipt>,
-    /// The memory of the request and, for a login, its permit.
-    _reserved: (Option<MemoryReservation>, Option<OwnedSemaphorePermit>),
+    /// True while the call would get its part of the rate back if it ended.
+    pub(super) returns_rate: bool,
+    _memory: Option<MemoryReservation>,
+    pub(super) login_permit: Option<OwnedSemaphorePermit>,
     /// The namespace of a client that is confined to one.
     namespace: Option<ClientNamespace>,
     began: Instant,
@@ -74,7 +76,7 @@ impl<'s> AdmittedCall<&'s AdmissionState> {
         admitted: Arc<AdmittedRequest>,
         began: Instant,
         receipt: Receipt,
-        _reserved: (Option<MemoryReservation>, Option<OwnedSemaphorePermit>),
+        memory: Option<MemoryReservation>,
         namespace: Option<ClientNamespace>,
     ) -> AdmittedCall<&'s AdmissionState> {
         let fields = match admitted.rpc {
@@ -91,7 +93,9 @@ impl<'s> AdmittedCall<&'s AdmissionState> {
             shared,
             admitted,
             receipt,
-            _reserved,
+            returns_rate: false,
+            _memory: memory,
+            login_permit: None,
             namespace,
             began,
             stream,
@@ -103,6 +107,13 @@ impl<'s> AdmittedCall<&'s AdmissionState> {
         }
     }
 
+    /// Undoes the charge of a call that is refused after all. The caller reports the refusal.
+    pub(super) fn withdraw(mut self) {
+        if let Some(receipt) = self.receipt.take() {
+            self.shared.accounts.lock().withdraw(now(), &self.shared.active_policy.load().policy, receipt);
+        }
+    }
+
     /// Converts the call to one that can outlive the stack, for a response that is still being sent.
     pub(super) fn into_owned(mut self, admission: &Admission) -> Box<AdmittedCall> {
         Box::new(AdmittedCall {
@@ -110,7 +121,9 @@ impl<'s> AdmittedCall<&'s AdmissionState> {
             admitted: Arc::clone(&self.admitted),
             // Dropping an `AdmittedCall` without a receipt settles nothing.
             receipt: self.receipt.take(),
-            _reserved: mem::take(&mut self._reserved),
+            returns_rate: self.returns_rate,
+            _memory: self._memory.take(),
+            login_permit: self.login_permit.take(),
             namespace: self.namespace.take(),
             began: self.began,
             stream: self.stream.take(),
@@ -271,7 +284,7 @@ impl<S: Deref<Target = AdmissionState>> Drop for AdmittedCall<S> {
         if !receipt.is_free() {
             // The account has the rates of the active policy, which may be newer than the call.
             let policy = &shared.active_policy.load().policy;
-            match self.is_unserved {
+            match self.is_unserved || self.returns_rate {
                 true => shared.accounts.lock().withdraw(now, policy, receipt),
                 false => shared.accounts.lock().settle(now, policy, receipt, load),
             }

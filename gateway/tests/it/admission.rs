@@ -561,6 +561,26 @@ async fn the_built_in_policy_limits_neither_logins_nor_defragmentations() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn logins_and_releases_of_locks_wait_for_their_built_in_rates() {
+    let setup = Setup::new(Store::default(), policy("  flowRules: []\n"));
+    for (path, calls, seconds) in [(AUTHENTICATE, 300, 10), ("/v3lockpb.Lock/Unlock", 7_000, 5)] {
+        let began = Instant::now();
+        let answers = join_all((0..calls).map(|_| setup.call(request(path, "")))).await;
+        assert!(answers.iter().all(|answer| answer.status().0 == 0), "{path}");
+        assert_eq!(began.elapsed().as_secs(), seconds, "{path}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn logins_that_give_up_do_not_delay_later_ones() {
+    let setup = Setup::new(Store::default(), policy("  flowRules: []\n"));
+    let logins = join_all((0..1_000).map(|_| setup.call(request(AUTHENTICATE, ""))));
+    assert!(time::timeout(Duration::from_secs(1), logins).await.is_err());
+    let login = within(request(AUTHENTICATE, ""), Duration::from_secs(1));
+    assert_eq!(setup.call(login).await.status().0, 0);
+}
+
+#[tokio::test(start_paused = true)]
 async fn long_writes_are_queued_and_short_ones_are_not() {
     const TAKES: Duration = Duration::from_millis(20);
     let setup = Setup::new(Store::new(0, 0, TAKES), policy("  flowRules: []\n"));

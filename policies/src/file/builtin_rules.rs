@@ -23,19 +23,21 @@ pub(super) fn first_rules(admin: Vec<Subject>, exempt: LevelId) -> Vec<Rule> {
     let per_client =
         |requests, burst| Limits { requests: Some(requests), burst: Some(Quantity(burst)), ..Limits::default() };
     let rpcs = |rpcs: &[Rpc]| Match { rpcs: rpcs.to_vec(), ..Match::default() };
+    // A refused login ends the watches of Go's client, and a refused release leaves the lock taken.
+    let queued = |rule| Rule { on_limit: OnLimit::Queue, ..rule };
     let reserved: Vec<Rpc> = Rpc::ALL.iter().copied().filter(|rpc| rpc.is_reserved()).collect();
     vec![
         ours("admin", Match { subjects: admin, ..Match::default() }, exempt, Limits::default()),
         // Checking a password is slow on purpose, so many guesses could use up the CPU.
-        ours("authenticate", rpcs(&[Rpc::Authenticate]), exempt, per_client(Rate::per_second(20), 100)),
+        queued(ours("authenticate", rpcs(&[Rpc::Authenticate]), exempt, per_client(Rate::per_second(20), 100))),
         // A client that waits for a lock or an election holds a key with a lease. If the write of this key is late, the
         // client can lose its lock or its leadership.
-        ours(
+        queued(ours(
             "elections",
             Match { elections: true, ..Match::default() },
             exempt,
             per_client(Rate::per_second(1_000), 2_000),
-        ),
+        )),
         // Each of these reads or writes the whole database.
         ours(
             "maintenance",

@@ -119,13 +119,15 @@ impl WatchSession {
                         continue;
                     }
                     _ => {
-                        let text = Error::TooManyRequests.message().into();
+                        let is_too_large = refusal.limit == Limit::RequestBytes;
+                        let error = if is_too_large { Error::RequestTooLarge } else { Error::TooManyRequests };
+                        let text = error.message().into();
                         let reason = refusal.limit.name().into();
                         let report = RefusalReport { rule: rule.as_str().into(), reason, retry_after: None, text };
                         let outcome = TrafficOutcome::Refused { by: &report.rule, reason: &report.reason };
                         shared.reporter.recorder.add(&entry, began, Duration::ZERO, outcome);
                         shared.reporter.report_refused_watcher(&policy.policy, &request, &report);
-                        return CreateOutcome::Refused(Error::TooManyRequests.message().to_owned());
+                        return CreateOutcome::Refused(error.message().to_owned());
                     }
                 },
             };
