@@ -37,7 +37,7 @@ pub(crate) async fn run(sync: EndpointSync, pool: &Pool, client: &GatewayClient)
         // The decision needs to know which of the endpoints can be reached.
         let _ = timeout(sync.interval, requests.changed()).await;
     }
-    let (mut has_warned, mut last_unusable) = (false, Vec::new());
+    let (mut has_warned, mut last_unusable, mut last_list) = (false, Vec::new(), None);
     loop {
         let health = pool.health();
         let used: Vec<Address> = health.iter().map(|(address, _)| address.clone()).collect();
@@ -68,19 +68,27 @@ pub(crate) async fn run(sync: EndpointSync, pool: &Pool, client: &GatewayClient)
                     );
                 }
                 last_unusable = unusable;
-                let mut wanted = if sync.is_explicit { voters.concat() } else { one_of_each(&used, &voters) };
-                let mut seen = HashSet::new();
-                wanted.retain(|address| seen.insert(address.to_string()));
+                let wanted = wanted_addresses(sync, &used, &connected, &voters);
                 if !wanted.is_empty() {
                     pool.replace_endpoints(&wanted, &voter_ids);
                 }
+                last_list = Some((voters, voter_ids));
             }
             // An outage is reported elsewhere. A refusal stays until an operator acts.
             Err(status) if is_refusal(&status) && !std::mem::replace(&mut has_warned, true) => tracing::warn!(
                 reason = status.message(),
                 "cannot read the member list, so the gateway does not follow it; it needs a valid --upstream-user"
             ),
-            Err(status) => tracing::debug!(%status, "cannot read the member list; keeping the current endpoints"),
+            Err(status) => {
+                tracing::debug!(%status, "cannot read the member list; keeping the current endpoints");
+                // The members may still serve at their other URLs.
+                if let Some((voters, voter_ids)) = &last_list
+                    && let wanted = wanted_addresses(sync, &used, &connected, voters)
+                    && wanted.iter().any(|address| !used.contains(address))
+                {
+                    pool.replace_endpoints(&wanted, voter_ids);
+                }
+            }
         }
         let _ = timeout(sync.interval, requests.changed()).await;
     }
@@ -141,14 +149,32 @@ fn are_members(connected: &[Address], members: &[Vec<Address>]) -> bool {
     connected.iter().all(|address| members.iter().filter(|member| member.contains(address)).count() == 1)
 }
 
-/// One address of each voter: the one in use, if there is one. An address that several voters list, such as
-/// 127.0.0.1, is the last choice.
-fn one_of_each(used: &[Address], voters: &[Vec<Address>]) -> Vec<Address> {
-    let is_shared = |address: &Address| voters.iter().filter(|voter| voter.contains(address)).count() > 1;
-    let choose = |voter: &Vec<Address>| {
-        voter.iter().min_by_key(|address| (is_shared(address), !used.contains(address))).cloned()
+/// Returns the addresses to use, without repetitions. With an explicit interval these are all, as for etcd's clients.
+fn wanted_addresses(
+    sync: EndpointSync,
+    used: &[Address],
+    connected: &[Address],
+    voters: &[Vec<Address>],
+) -> Vec<Address> {
+    let mut wanted = if sync.is_explicit { voters.concat() } else { one_that_works(used, connected, voters) };
+    let mut seen = HashSet::new();
+    wanted.retain(|address| seen.insert(address.to_string()));
+    wanted
+}
+
+/// For each voter, one address that is connected, or else all that it may have. An address that several voters list,
+/// such as 127.0.0.1, is the last choice.
+fn one_that_works(used: &[Address], connected: &[Address], voters: &[Vec<Address>]) -> Vec<Address> {
+    let is_own = |address: &&Address| voters.iter().filter(|voter| voter.contains(address)).count() == 1;
+    let choose = |voter: &Vec<Address>| -> Vec<Address> {
+        let mut own = voter.iter().filter(is_own).peekable();
+        let chosen = match own.peek() {
+            Some(_) => own.clone().find(|address| connected.contains(address)),
+            None => voter.iter().min_by_key(|address| !used.contains(address)),
+        };
+        chosen.map_or_else(|| own.cloned().collect(), |address| vec![address.clone()])
     };
-    voters.iter().filter_map(choose).collect()
+    voters.iter().flat_map(choose).collect()
 }
 
 #[cfg(test)]
@@ -192,7 +218,7 @@ mod tests {
     fn an_address_that_all_members_list_does_not_replace_their_own() {
         let voters = [list("127.0.0.1:1,a:1"), list("127.0.0.1:1,b:1"), list("127.0.0.1:1,c:1")];
         for used in ["a:1,b:1", "a:1,127.0.0.1:1"] {
-            assert_eq!(one_of_each(&list(used), &voters), list("a:1,b:1,c:1"), "{used}");
+            assert_eq!(one_that_works(&list(used), &list(used), &voters), list("a:1,b:1,c:1"), "{used}");
         }
     }
 
@@ -201,6 +227,6 @@ mod tests {
         let used = list("https://a:2,https://gone:1");
         let mut voters = [list("https://a:1,https://a:2"), list("http://b:1,https://b:2"), list("http://c:1")];
         voters.iter_mut().for_each(|voter| voter.retain(|address| may_use(address, &used)));
-        assert_eq!(one_of_each(&used, &voters), list("https://a:2,https://b:2"));
+        assert_eq!(one_that_works(&used, &used, &voters), list("https://a:2,https://b:2"));
     }
 }

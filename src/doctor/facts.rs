@@ -72,7 +72,7 @@ pub(super) struct Endpoint {
     pub(super) without_grpc: Option<String>,
     pub(super) status: Option<Status>,
     pub(super) members: Vec<Member>,
-    /// The ID and first client URL of each voter.
+    /// The client URLs of the voters in their order, each with the voter's ID.
     pub(super) voter_urls: Vec<(u64, String)>,
     pub(super) alarms: Vec<Alarm>,
     pub(super) page: Option<MetricsPage>,
@@ -204,14 +204,16 @@ pub(super) async fn ask(targets: &[Target], find: impl Fn(&str) -> Option<Target
     loop {
         let behind = upstream_urls(&endpoints);
         let answered = |id: u64| endpoints.iter().flat_map(|endpoint| &endpoint.status).any(|own| own.member_id == id);
+        let earlier = || endpoints.iter().map(|endpoint| &endpoint.url).chain(&tried);
+        let is_new = |url: &String| earlier().all(|earlier| !same(earlier, url));
+        let mut asked = BTreeSet::new();
+        // Each round tries one more URL of a voter.
         let voters: Vec<(u64, String)> = (endpoints.iter().filter(|endpoint| endpoint.upstream().is_empty()))
             .flat_map(|endpoint| &endpoint.voter_urls)
-            .filter(|(id, url)| !answered(*id) && !behind.contains(url))
+            .filter(|(id, url)| !answered(*id) && is_new(url) && asked.insert(*id) && !behind.contains(url))
             .cloned()
             .collect();
-        let mut new: BTreeSet<String> = voters.iter().map(|(_, url)| url.clone()).chain(behind).collect();
-        let earlier = || endpoints.iter().map(|endpoint| &endpoint.url).chain(&tried);
-        new.retain(|url| earlier().all(|earlier| !same(earlier, url)));
+        let new: BTreeSet<String> = voters.iter().map(|(_, url)| url.clone()).chain(behind).filter(is_new).collect();
         if new.is_empty() {
             return endpoints;
         }
@@ -335,8 +337,10 @@ async fn api(target: &Target, user: &str, endpoint: &mut Endpoint, reads: usize)
     endpoint.members = listed.clone().map(member).collect();
     endpoint.members.sort();
     let voters = listed.filter(|member| member["isLearner"] != true);
-    endpoint.voter_urls =
-        voters.filter_map(|voter| Some((number(&voter["ID"]), voter["clientURLs"][0].as_str()?.to_owned()))).collect();
+    for voter in voters {
+        let urls = voter["clientURLs"].as_array().into_iter().flatten().filter_map(Value::as_str);
+        endpoint.voter_urls.extend(urls.map(|url| (number(&voter["ID"]), url.to_owned())));
+    }
     for _ in 0..reads {
         let began = Instant::now();
         // The key rarely exists, so the time is the round trip and not the transfer of a value.

@@ -98,7 +98,11 @@ async fn a_removed_member_does_not_outvote_a_restored_cluster() {
 
 /// A member of a cluster that answers each call with this list of IDs and URLs.
 fn member_with_list(cluster_id: u64, member_id: u64, list: &[(u64, &str)]) -> FakeMember {
-    let member = |&(id, url): &(u64, &str)| Member { id, client_ur_ls: vec![url.to_owned()], ..Member::default() };
+    let member = |&(id, urls): &(u64, &str)| Member {
+        id,
+        client_ur_ls: urls.split(',').map(str::to_owned).collect(),
+        ..Member::default()
+    };
     let list = MemberListResponse { members: list.iter().map(member).collect(), ..MemberListResponse::default() };
     let list = &*String::from_utf8(list.encode_to_vec()).expect("short fields are ASCII").leak();
     let fake = FakeMember::new(member_id);
@@ -140,6 +144,25 @@ async fn an_endpoint_of_another_cluster_stops_the_following_only_in_a_tie() {
         let found = good_endpoints(endpoints, &fakes, async |_| sleep(4 * INTERVAL).await).await;
         assert_eq!(found, list.map(|(_, url)| url)[..good]);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_new_member_is_reached_at_its_second_url_if_the_first_is_down() {
+    let fakes = [1, 2, 2].map(|member| member_with_list(7, member, &[THREE[0], (2, "http://b:2379,http://c:2379")]));
+    fakes[1].set_up(false);
+    assert_eq!(good_endpoints("a", &fakes, async |_| sleep(4 * INTERVAL).await).await, [THREE[0].1, THREE[2].1]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_member_is_found_at_its_second_url_when_the_list_can_no_longer_be_read() {
+    let fakes = [1, 1].map(|member| member_with_list(7, member, &[(1, "http://a:2379,http://b:2379")]));
+    let move_member = async |_: &Gateway| {
+        sleep(3 * INTERVAL).await;
+        assert_eq!(fakes[1].connections(), 0, "one URL of a member is enough");
+        fakes[0].set_up(false);
+        sleep(3 * INTERVAL).await;
+    };
+    assert_eq!(good_endpoints("a", &fakes, move_member).await, [THREE[1].1]);
 }
 
 #[tokio::test(start_paused = true)]

@@ -11,6 +11,7 @@ use std::{
 use bytes::Bytes;
 use forebay_edge::{Body, dial, tls::Connector};
 use forebay_storage::snap::{MemberRecord, members_from_json};
+use futures::{StreamExt as _, stream::FuturesUnordered};
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, header};
 use hyper::{
     body::Incoming,
@@ -339,15 +340,12 @@ pub(crate) struct Versions {
     pub(crate) holds_version: bool,
 }
 
-/// Asks a member for its versions. Tries `urls` in order.
-pub(crate) async fn get_version(
-    client: &PeerClient,
-    urls: &[String],
-    limit: Duration,
-) -> Result<Versions, ClientError> {
+/// Asks a member for its versions. Tries all `urls` at once, so that a silent one takes no time.
+async fn get_version(client: &PeerClient, urls: &[String], limit: Duration) -> Result<Versions, ClientError> {
     let mut last = ClientError::InvalidResponse("the member has no peer URL".into());
-    for url in urls {
-        match client.get(url, "/version", limit).await {
+    let mut answers: FuturesUnordered<_> = urls.iter().map(|url| client.get(url, "/version", limit)).collect();
+    while let Some(answer) = answers.next().await {
+        match answer {
             Ok(answer) => {
                 return serde_json::from_slice(&answer.body).map_err(|error| {
                     ClientError::InvalidResponse(format!("the response is not a valid version: {error}"))

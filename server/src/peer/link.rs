@@ -30,7 +30,7 @@ use super::{
     id_text,
     outgoing::{SendError, StreamSlot},
     peers::Network,
-    probing::probe,
+    probing::{self, probe},
     reader,
     snapshot_backoff::SnapshotBackoff,
 };
@@ -291,8 +291,11 @@ async fn post(link: Arc<Link>, message: Message) {
             link.sent(bytes);
         }
         Err(error) => {
-            link.try_next_url(&url);
-            link.deactivate(error);
+            // Meanwhile, the streams may have reached the member at another URL.
+            if url == link.url() {
+                link.try_next_url(&url);
+                link.deactivate(error);
+            }
             link.lost();
         }
     }
@@ -315,6 +318,10 @@ async fn post_snapshot(
     message: Message,
     mut db: Box<dyn SnapshotData>,
 ) -> Result<(), ClientError> {
+    // A URL that accepts connections and stays silent would keep the snapshot for ever, although another one works.
+    if link.urls().len() > 1 {
+        link.network.client.get(url, probing::PATH, IO_TIMEOUT).await?;
+    }
     let mut head = BytesMut::new();
     put_message(&message, &mut head);
     let (sender, chunks) = mpsc::channel::<Result<Bytes, std::io::Error>>(CHUNKS_AHEAD);

@@ -10,6 +10,7 @@ use time::{Date, Month, OffsetDateTime, UtcOffset};
 
 use super::{client::IO_TIMEOUT, id_text, link::Link};
 
+pub(super) const PATH: &str = "/raft/probing";
 const PROBE_INTERVAL: Duration = Duration::from_secs(4);
 /// The difference between two clocks above which a warning is logged, as in etcd. Members then disagree about when a
 /// JWT or a certificate expires.
@@ -29,9 +30,14 @@ pub(super) async fn probe(link: Arc<Link>) {
     loop {
         ticks.tick().await;
         let (began, sent_at) = (Instant::now(), SystemTime::now());
-        let response = link.network.client.get(&link.url(), "/raft/probing", IO_TIMEOUT).await;
+        let url = link.url();
+        let response = link.network.client.get(&url, PATH, IO_TIMEOUT).await;
         let had_answered = std::mem::replace(&mut has_answered, response.is_ok());
-        let Ok(response) = response else { continue };
+        let Ok(response) = response else {
+            // Open streams do not notice that their URL takes no new requests.
+            link.try_next_url(&url);
+            continue;
+        };
         if !had_answered {
             // A member listens while it starts, and answers only afterwards. That time is not the network's.
             ticks.reset_immediately();

@@ -60,7 +60,7 @@ impl PeerService {
         let answered = match &path[..] {
             "/raft" => self.post(request).await,
             "/raft/snapshot" => self.snapshot(request).await,
-            "/raft/probing" => Ok(json(super::probing::response())),
+            super::probing::PATH => Ok(json(super::probing::response())),
             "/version" => Ok(json(versions(member))),
             "/members" => Ok(json(members(member))),
             path if path.starts_with("/raft/stream/") => self.stream(path, request.headers()),

@@ -343,6 +343,25 @@ async fn a_member_that_lags_installs_a_snapshot_and_its_watchers_miss_nothing() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_member_catches_up_by_a_snapshot_although_one_of_its_urls_is_silent() {
+    let small = |config: &mut Config| (config.snapshot_count, config.snapshot_catchup_entries) = (10, 5);
+    let mut cluster = Cluster::start(3, small).await;
+    let place = (cluster.leader().await + 1) % 3;
+    let id = cluster.nodes[place].member.id();
+    let follower = cluster.nodes.remove(place).stopped().await;
+    let silent = port();
+    let peer_ur_ls = vec![silent.url.clone(), cluster.urls[place].clone()];
+    cluster.nodes[0].member_update(MemberUpdateRequest { id, peer_ur_ls }).await.unwrap();
+    for n in 0..200 {
+        cluster.nodes[0].put(put("k", &n.to_string())).await.unwrap();
+    }
+    // The other URL refuses at once, so the leader is now waiting at the silent one.
+    tokio::time::sleep(Duration::from_millis(500)).await;
+    cluster.nodes.push(follower.start().await);
+    cluster.agree().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_new_url_ends_a_snapshot_that_hangs() {
     let small = |config: &mut Config| (config.snapshot_count, config.snapshot_catchup_entries) = (10, 5);
     let mut cluster = Cluster::start(3, small).await;
