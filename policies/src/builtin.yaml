@@ -1,4 +1,5 @@
-# The policy that is used without a file. It limits no client, and gives all clients their turn.
+# The policy that is used without a file. It has no limits, and gives all clients their turn.
+# As a file, it also turns on the loose limits of the built-in rules, such as 20 logins a second for each client.
 apiVersion: forebay.dev/v1beta1
 kind: TrafficPolicy
 metadata: {name: builtin}

@@ -37,6 +37,8 @@ const OF_USER: u32 = 1;
 const OF_ADDRESS: u32 = 5;
 /// The burst, as a number of seconds at the rate.
 const BURST_SECONDS: u32 = 10;
+/// The most logins that may wait as bystanders, of all addresses together.
+pub const BYSTANDERS_MAX: usize = 4_096;
 /// After this time, a wrong password counts as new again, because it may have become the right one.
 const REPEATED_WITHIN: Duration = Duration::from_secs(60);
 
@@ -80,8 +82,18 @@ impl FailedLoginLimiter {
         // Every login waits for new guesses. Otherwise a password that has failed once could be guessed at any speed.
         let counters = [of_password, of_user, guesses].into_iter();
         let counters = counters.chain(self.has_failed_recently(now, of_password).then_some(repetitions));
-        let known = counters.filter_map(|(key, _)| self.failures.get(&key));
-        known.map(|(_, allowed)| allowed.saturating_duration_since(now)).max().unwrap_or_default()
+        counters.map(|(key, _)| self.wait_for(now, key)).max().unwrap_or_default()
+    }
+
+    /// Returns true if only the wrong passwords of others at its address stand against a login. It should wait instead
+    /// of being refused, because Go's client ends its watches after a refusal.
+    pub fn is_bystander(&self, now: Instant, address: IpAddr, user: &[u8], password: &[u8]) -> bool {
+        let [of_password, (of_user, _), ..] = self.counters(address, user, password);
+        !self.has_failed_recently(now, of_password) && self.wait_for(now, of_user).is_zero()
+    }
+
+    fn wait_for(&self, now: Instant, key: u64) -> Duration {
+        self.failures.get(&key).map_or(Duration::ZERO, |(_, allowed)| allowed.saturating_duration_since(now))
     }
 
     /// Records a failed login. Logins that were already running when the limit was reached count too: each limiter

@@ -7,10 +7,15 @@ use std::{
     hash::{BuildHasher as _, RandomState},
     net::IpAddr,
     sync::Arc,
+    time::Duration,
 };
 
 use forebay_edge::{Body, Response, grpc};
-use forebay_policies::{Client, failed_logins::FailedLoginLimiter, host_address};
+use forebay_policies::{
+    Client,
+    failed_logins::{BYSTANDERS_MAX, FailedLoginLimiter},
+    host_address,
+};
 use forebay_proto::{Error, etcdserverpb::AuthenticateResponse};
 use parking_lot::Mutex;
 use prost::Message as _;
@@ -36,19 +41,20 @@ pub(super) struct LoginLimiter {
     hasher: RandomState,
     shards: Box<[Arc<Semaphore>]>,
     failed: Mutex<FailedLoginLimiter>,
+    bystanders: Semaphore,
 }
 
 impl Default for LoginLimiter {
     fn default() -> LoginLimiter {
         let shards = (0..SHARDS).map(|_| Arc::new(Semaphore::new(CONCURRENT_LOGINS_MAX))).collect();
         let failed = Mutex::new(FailedLoginLimiter::new(RandomState::new(), now(), 1));
-        LoginLimiter { hasher: RandomState::new(), shards, failed }
+        LoginLimiter { hasher: RandomState::new(), shards, failed, bystanders: Semaphore::new(BYSTANDERS_MAX) }
     }
 }
 
 impl LoginLimiter {
     /// Waits until a login may start. It ends when the permit is dropped. The error tells the client how long it must
-    /// wait because of earlier wrong passwords. The request's `message` stands for its password.
+    /// wait because of its wrong passwords. The request's `message` stands for its password.
     pub(super) async fn acquire(
         &self,
         address: IpAddr,
@@ -56,14 +62,27 @@ impl LoginLimiter {
         message: &[u8],
     ) -> Result<OwnedSemaphorePermit, Refusal> {
         let shard = self.hasher.hash_one(host_address(address)) as usize % SHARDS;
-        let permit = Arc::clone(&self.shards[shard]).acquire_owned().await.expect("the semaphore is never closed");
-        self.check(address, user, message).map(|()| permit)
+        loop {
+            let permit = Arc::clone(&self.shards[shard]).acquire_owned().await.expect("the semaphore is never closed");
+            let wait = self.check(address, user, message)?;
+            if wait.is_zero() {
+                return Ok(permit);
+            }
+            drop(permit);
+            let _place = self.bystanders.try_acquire().map_err(|_| Refusal::guesses(wait))?;
+            tokio::time::sleep(wait).await;
+        }
     }
 
-    /// Fails like [`LoginLimiter::acquire`], without waiting.
-    pub(super) fn check(&self, address: IpAddr, user: &[u8], message: &[u8]) -> Result<(), Refusal> {
-        let wait = self.failed.lock().wait(now(), address, user, message);
-        if wait.is_zero() { Ok(()) } else { Err(Refusal::guesses(wait)) }
+    /// Returns how long a login must wait for the wrong passwords of others at its address. Fails for its own.
+    pub(super) fn check(&self, address: IpAddr, user: &[u8], message: &[u8]) -> Result<Duration, Refusal> {
+        let (failed, now) = (self.failed.lock(), now());
+        let wait = failed.wait(now, address, user, message);
+        if wait.is_zero() || failed.is_bystander(now, address, user, message) {
+            Ok(wait)
+        } else {
+            Err(Refusal::guesses(wait))
+        }
     }
 }
 

@@ -66,6 +66,10 @@ pub(super) struct MirrorState {
     pub(super) is_verified: watch::Sender<bool>,
     /// The revision of the upstream's users and roles, while it is known. Only JWTs show it.
     pub(super) auth_revision: watch::Sender<Option<u64>>,
+    /// When that revision last rose.
+    users_changed_at: Mutex<Option<Instant>>,
+    /// See [`MirrorConfig::rechecks_watches`].
+    pub(super) rechecks_watches: bool,
     /// When the upstream last accepted the gateway's token in a heartbeat.
     pub(super) token_accepted_at: Mutex<Option<Instant>>,
 }
@@ -117,6 +121,7 @@ impl MirrorState {
                 room_for_gets: Semaphore::new(config.waiting_bytes_max >> 10),
                 room_for_lists: Semaphore::new(config.waiting_bytes_max >> 10),
                 has_common_name: config.has_common_name,
+                rechecks_watches: config.rechecks_watches,
                 serving: ArcSwapOption::empty(),
                 rollback: watch::Sender::new(None),
                 availability: watch::Sender::new(Availability::Filling),
@@ -126,6 +131,7 @@ impl MirrorState {
                 following: AtomicBool::new(false),
                 is_verified: watch::Sender::new(true),
                 auth_revision: watch::Sender::new(None),
+                users_changed_at: Mutex::new(None),
                 token_accepted_at: Mutex::new(None),
             }
         })
@@ -264,7 +270,16 @@ impl MirrorState {
     }
 
     pub(super) fn set_auth_revision(&self, revision: Option<u64>) {
+        if self.auth_revision.borrow().is_some_and(|known| Some(known) < revision) {
+            *self.users_changed_at.lock() = Some(Instant::now());
+        }
         self.auth_revision.send_if_modified(|known| std::mem::replace(known, revision) != revision);
+    }
+
+    /// Returns true if a JWT of this revision may have been outdated only within this time.
+    pub(super) fn may_be_just_outdated(&self, revision: u64, period: Duration) -> bool {
+        self.auth_revision.borrow().is_some_and(|known| known <= revision)
+            || self.users_changed_at.lock().is_some_and(|changed_at| changed_at.elapsed() < period)
     }
 
     /// Returns the lowest revision at which a serializable read may be answered.

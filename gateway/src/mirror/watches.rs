@@ -41,7 +41,10 @@ use super::{
     start::ActiveMirror,
     state::{MirrorState, ServingMirror},
 };
-use crate::{own_calls::identity::CallerIdentity, response::watch_scanner::cancel_reason};
+use crate::{
+    own_calls::identity::{CallerIdentity, is_outdated_jwt},
+    response::watch_scanner::cancel_reason,
+};
 
 /// How long a progress request waits for a mirror that lags. After that, it gets no response.
 const LAG_MAX: Duration = Duration::from_secs(1);
@@ -250,6 +253,9 @@ impl PendingWatcher {
                 {
                     return self.stream.end(Status::unavailable(CHECK_AGAIN)).await;
                 }
+                FeedError::Unauthorised(status) if is_outdated_jwt(&status) && self.resumes_amid_changes_of_users() => {
+                    return self.stream.end(Status::unavailable(CHECK_AGAIN)).await;
+                }
                 FeedError::Unauthorised(status) => return CreateDecision::Refuse(cancel_reason(&status)),
                 // etcd 3.5.1 refuses every txn while it has no space, also one that only reads.
                 _ if Error::NoSpace.matches(&status) => return CreateDecision::Feed,
@@ -262,6 +268,17 @@ impl PendingWatcher {
                 }
             }
         }
+    }
+
+    /// Returns true if the gateway may have ended this watcher's last stream for a change of users or roles, and the
+    /// next change has outdated the client's new JWT. On another stream, the client logs in once more. One that keeps
+    /// its JWT is refused when the changes have ended.
+    fn resumes_amid_changes_of_users(&self) -> bool {
+        const RECENT: Duration = Duration::from_secs(10);
+        let revision = self.authorization.identity().auth_revision();
+        self.state.rechecks_watches
+            && self.start_revision > 0
+            && revision.is_some_and(|revision| self.state.may_be_just_outdated(revision, RECENT))
     }
 
     fn resumes_at_lost_revision(&self) -> bool {

@@ -75,6 +75,12 @@ impl CallerIdentity {
         self.claims()?["revision"].as_u64()
     }
 
+    /// Returns true if the upstream has refused this identity only because users or roles changed during the call. Only
+    /// a JWT carries its own revision; for all others, etcd takes the one at the start of the call.
+    pub(crate) fn has_lost_race(&self, refusal: &Status) -> bool {
+        is_outdated_jwt(refusal) && self.claims().is_none()
+    }
+
     /// The user that the token claims, if it is a JWT. The signature is not checked here.
     pub(crate) fn claimed_user(&self) -> Option<String> {
         self.claims()?["username"].as_str().map(str::to_owned)

@@ -97,6 +97,18 @@ async fn h10_concurrent_password_guesses_are_limited() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn h10_the_wrong_passwords_of_many_users_delay_a_login_at_their_address_but_do_not_refuse_it() {
+    let setup = Setup::new(1).await;
+    let began = tokio::time::Instant::now();
+    for user in 0..100 {
+        setup.fakes[0].then(FakeAction::Status(3, Error::AuthFailed.message()));
+        assert_eq!(log_in(&setup, "192.0.2.1", &user.to_string()).await.status(), status_of(Error::AuthFailed));
+    }
+    assert_eq!(log_in(&setup, "192.0.2.1", "alice").await.status().0, 0);
+    assert!(began.elapsed() >= Duration::from_secs(10), "fifty at once and five a second: {:?}", began.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
 async fn h10_logins_that_succeed_and_other_failures_are_not_counted() {
     let setup = Setup::new(1).await;
     for act in [

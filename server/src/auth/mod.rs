@@ -11,6 +11,7 @@ pub(crate) mod login;
 mod password;
 mod password_workers;
 mod permissions;
+mod right_passwords;
 mod rights;
 mod shared_grants;
 mod store;

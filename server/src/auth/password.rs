@@ -1,7 +1,12 @@
 //! Checks and hashes passwords with bcrypt, and limits wrong guesses. bcrypt is slow on purpose, so it runs on threads
 //! of its own.
 
-use std::{hash::RandomState, net::IpAddr, sync::Arc, time::Instant};
+use std::{
+    hash::RandomState,
+    net::IpAddr,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use base64::{
     Engine as _, alphabet,
@@ -9,11 +14,12 @@ use base64::{
 };
 use bcrypt::Version;
 use bytes::Bytes;
-use forebay_policies::failed_logins::FailedLoginLimiter;
+use forebay_policies::failed_logins::{BYSTANDERS_MAX, FailedLoginLimiter};
 use forebay_proto::authpb::User;
 use parking_lot::Mutex;
+use tokio::sync::Semaphore;
 
-use super::password_workers::PasswordWorkers;
+use super::{password_workers::PasswordWorkers, right_passwords::RightPasswords};
 use crate::raft::QueueError;
 
 /// The bcrypt cost for passwords that an entry of etcd 3.4 has in plain text.
@@ -82,6 +88,8 @@ fn verify(user: Option<&User>, password: &str, cost: u32) -> bool {
 pub struct Passwords {
     workers: PasswordWorkers,
     failed_logins: Arc<Mutex<FailedLoginLimiter>>,
+    bystanders: Semaphore,
+    right: Arc<RightPasswords>,
     cost: u32,
 }
 
@@ -89,7 +97,13 @@ impl Passwords {
     /// Creates the service. `cost` is bcrypt's, 4 to 31. Each step doubles the time.
     pub fn new(cost: u32) -> Passwords {
         let failed_logins = FailedLoginLimiter::new(RandomState::new(), Instant::now(), CLIENTS);
-        Passwords { workers: PasswordWorkers::default(), failed_logins: Arc::new(Mutex::new(failed_logins)), cost }
+        Passwords {
+            workers: PasswordWorkers::default(),
+            failed_logins: Arc::new(Mutex::new(failed_logins)),
+            bystanders: Semaphore::new(BYSTANDERS_MAX),
+            right: Arc::new(RightPasswords::new()),
+            cost,
+        }
     }
 
     /// Hashes a user's password. The length must have been checked.
@@ -98,9 +112,9 @@ impl Passwords {
         self.workers.run(user, move || hash(&password, cost).expect("the length was checked")).await
     }
 
-    /// Checks if an address may try to log in as this user now. This is fast.
+    /// Fails if an address has tried too many wrong passwords for this user. This is fast.
     pub fn may_try(&self, address: IpAddr, name: &str, password: &str) -> Result<(), QueueError> {
-        may_try(&self.failed_logins, address, shortened(name), shortened(password))
+        may_try(&self.failed_logins, address, shortened(name), shortened(password)).map(drop)
     }
 
     /// Returns true if this is the user's password. `user` is the record of `name`, if there is one.
@@ -112,18 +126,45 @@ impl Passwords {
         password: String,
     ) -> Result<bool, QueueError> {
         // A job stays in its queue after its client has gone, so it must be small.
-        let (name, password) = (shortened(name), shortened(&password).to_owned());
-        let (cost, failed_logins, tried) = (self.cost, Arc::clone(&self.failed_logins), name.to_owned());
-        let work = move || {
-            // Earlier attempts in the queue may have used up the guesses in the meantime.
-            may_try(&failed_logins, address, &tried, &password)?;
-            let is_right = verify(user.as_ref(), &password, cost);
-            if !is_right {
-                failed_logins.lock().failed(Instant::now(), address, tried.as_bytes(), password.as_bytes());
+        let (name, password) = (shortened(name), shortened(&password));
+        loop {
+            let wait = may_try(&self.failed_logins, address, name, password)?;
+            if !wait.is_zero() {
+                let _place = self.bystanders.try_acquire().map_err(|_| QueueError::TooManyRequests)?;
+                tokio::time::sleep(wait).await;
+            } else if let Some(is_right) = self.verify_in_turn(address, name, user.clone(), password).await? {
+                return Ok(is_right);
             }
-            Ok(is_right)
+        }
+    }
+
+    /// Returns `None` if earlier attempts in the queue have used up the guesses in the meantime.
+    async fn verify_in_turn(
+        &self,
+        address: IpAddr,
+        name: &str,
+        user: Option<User>,
+        password: &str,
+    ) -> Result<Option<bool>, QueueError> {
+        let fingerprint = self.right.fingerprint(user.as_ref().map_or(&[], |user| &user.password), password);
+        if self.right.contains(&fingerprint) {
+            return Ok(Some(true));
+        }
+        let (cost, failed_logins, right) = (self.cost, Arc::clone(&self.failed_logins), Arc::clone(&self.right));
+        let (tried, password) = (name.to_owned(), password.to_owned());
+        let work = move || {
+            may_try(&failed_logins, address, &tried, &password).ok().filter(Duration::is_zero)?;
+            if right.contains(&fingerprint) {
+                return Some(true);
+            }
+            let is_right = verify(user.as_ref(), &password, cost);
+            match is_right {
+                true => right.insert(fingerprint),
+                false => failed_logins.lock().failed(Instant::now(), address, tried.as_bytes(), password.as_bytes()),
+            }
+            Some(is_right)
         };
-        self.workers.run(name, work).await?
+        self.workers.run(name, work).await
     }
 }
 
@@ -132,14 +173,18 @@ fn shortened(text: &str) -> &str {
     &text[..text.floor_char_boundary(256)]
 }
 
+/// Returns how long a login must wait for the wrong passwords of others at its address. Fails for its own.
 fn may_try(
     failed_logins: &Mutex<FailedLoginLimiter>,
     address: IpAddr,
     name: &str,
     password: &str,
-) -> Result<(), QueueError> {
-    match failed_logins.lock().wait(Instant::now(), address, name.as_bytes(), password.as_bytes()).is_zero() {
-        true => Ok(()),
+) -> Result<Duration, QueueError> {
+    let (failed_logins, now, name, password) =
+        (failed_logins.lock(), Instant::now(), name.as_bytes(), password.as_bytes());
+    let wait = failed_logins.wait(now, address, name, password);
+    match wait.is_zero() || failed_logins.is_bystander(now, address, name, password) {
+        true => Ok(wait),
         false => Err(QueueError::TooManyRequests),
     }
 }
@@ -201,5 +246,26 @@ mod tests {
         let most = 50 + 5 * (began.elapsed().as_secs() as usize + 1) + threads;
         assert!((50..=most).contains(&tried), "{tried} guesses were tried, and not {most}");
         assert_eq!(attempt(elsewhere, "right").await, Ok(true));
+    }
+
+    #[tokio::test]
+    async fn a_right_password_is_hashed_once_and_only_for_its_own_hash() {
+        let (here, passwords) = (IpAddr::from([192, 0, 2, 1]), Passwords::new(CHEAP));
+        let [old, new] = ["old", "new"].map(|password| user(&hash(password, CHEAP).unwrap()));
+        let attempt =
+            |user: &User, password: &str| passwords.verify(here, "u", Some(user.clone()), password.to_owned());
+        assert_eq!(attempt(&old, "old").await, Ok(true));
+        assert_eq!(futures::FutureExt::now_or_never(attempt(&old, "old")), Some(Ok(true)));
+        assert_eq!([attempt(&old, "new").await, attempt(&new, "old").await], [Ok(false), Ok(false)]);
+    }
+
+    #[tokio::test]
+    async fn a_login_waits_for_the_wrong_passwords_of_other_users() {
+        let (here, passwords) = (IpAddr::from([192, 0, 2, 1]), Passwords::new(CHEAP));
+        let kept = user(&hash("right", CHEAP).unwrap());
+        let now = Instant::now();
+        (0..260_u32).for_each(|other| passwords.failed_logins.lock().failed(now, here, &other.to_le_bytes(), b"stale"));
+        assert_eq!(passwords.verify(here, "u", Some(kept), "right".to_owned()).await, Ok(true));
+        assert!(now.elapsed() >= Duration::from_millis(400), "a guess would not have waited");
     }
 }

@@ -46,6 +46,8 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 const TOKEN_TIMEOUT: Duration = Duration::from_millis(400);
 /// How long a read waits in total, including the round before its own.
 const WAIT_MAX: Duration = Duration::from_secs(7);
+/// How often a round is sent if users or roles change each time.
+const ATTEMPTS_MAX: usize = 5;
 /// The most rounds of one key that begin together.
 const PARALLEL_MAX: usize = 16;
 /// Rounds are late after this many times the duration of a quick one, but not before `LATE_MIN`.
@@ -251,7 +253,7 @@ impl BatcherState {
 
     async fn run_round(&self, batch_key: &BatchKey, checks: &ReadChecks) -> Result<i64, Status> {
         let (before, began) = (self.rollback_detector.position(), Instant::now());
-        let response = self.send(batch_key, checks).await;
+        let response = self.send_until_decided(batch_key, checks).await;
         let took = began.elapsed();
         self.metrics.round(took);
         if response.is_ok() {
@@ -274,6 +276,17 @@ impl BatcherState {
             return Err(Status::unavailable(rollback.to_string()));
         }
         Ok(header.revision)
+    }
+
+    /// Like [`BatcherState::send`], but a change of users or roles during the request is no refusal.
+    async fn send_until_decided(&self, batch_key: &BatchKey, checks: &ReadChecks) -> QuorumReadResult {
+        for _ in 0..ATTEMPTS_MAX {
+            match self.send(batch_key, checks).await {
+                Err(refusal) if batch_key.identity.has_lost_race(&refusal) => {}
+                response => return response,
+            }
+        }
+        Err(Status::unavailable("forebay: users or roles keep changing"))
     }
 
     /// Sends the request of a round. If its refusal would be final, one member's word on a simple token is not enough.

@@ -191,6 +191,34 @@ async fn b33_open_streams_with_jwts_cost_no_calls_and_end_within_a_second_of_a_c
 }
 
 #[tokio::test(start_paused = true)]
+async fn changes_of_other_users_during_its_checks_end_no_watch_with_a_simple_token() {
+    let setup = with_auth().await;
+    let mut alice = setup.watch(Some("alice")).await;
+    setup.etcd.change_users_during_calls(12);
+    assert!(!alice.create(pb::WatchCreateRequest { key: "a".into(), ..Default::default() }).await.canceled);
+    setup.etcd.change_users_during_calls(12);
+    sleep(Duration::from_secs(3)).await;
+    setup.etcd.put("a", "new");
+    assert_eq!(alice.try_next().await.unwrap().events.len(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_watcher_that_resumes_with_a_jwt_of_a_moment_ago_gets_another_login() {
+    let setup = with_jwts().await;
+    let token = setup.etcd.token("alice");
+    let resumed = || pb::WatchCreateRequest { key: "a".into(), start_revision: 2, ..Default::default() };
+    setup.etcd.set_jwt_revision(6);
+    for pause in [2, 20] {
+        let mut stream = setup.watch(Some(&token)).await;
+        stream.send_create(resumed()).await;
+        assert_eq!(stream.try_next().await.unwrap_err().0, 14);
+        sleep(Duration::from_secs(pause)).await;
+    }
+    let refused = setup.watch(Some(&token)).await.create(resumed()).await;
+    assert!(refused.canceled && refused.cancel_reason.contains("revision of auth store is old"), "{refused:?}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_series_of_changes_of_users_causes_no_new_list() {
     let setup = with_jwts().await;
     let before = (setup.metric("forebay_mirror_rebuilds_total", ""), setup.etcd.keys_read());

@@ -3,7 +3,7 @@
 //! It is a real keyspace behind etcd's API. It can lag, lose events, be restored to an older state, have users, and
 //! lose its leader.
 
-use std::{collections::HashMap, sync::Arc, time::Duration};
+use std::{cell::Cell, collections::HashMap, sync::Arc, time::Duration};
 
 use base64::{Engine as _, prelude::BASE64_URL_SAFE_NO_PAD};
 use forebay_edge::{Body, Request, Response, Service, grpc};
@@ -63,6 +63,8 @@ struct FakeEtcdState {
     common_name: Option<&'static str>,
     /// Set if logins return JWTs, with this auth revision.
     jwt_revision: Option<u64>,
+    /// The number of calls with a client's token during which users will change.
+    lost_races: Cell<usize>,
     /// Set if logins fail with this error.
     login_error: Option<Error>,
     max_txn_ops: usize,
@@ -95,6 +97,7 @@ impl FakeEtcd {
             rights: None,
             common_name: None,
             jwt_revision: None,
+            lost_races: Cell::new(0),
             login_error: None,
             max_txn_ops: 128,
             refuses_watchers: false,
@@ -245,6 +248,10 @@ impl FakeEtcd {
         self.0.state.lock().streamed_keys = Some(keys_per_message);
     }
 
+    pub(crate) fn change_users_during_calls(&self, calls: usize) {
+        self.0.state.lock().lost_races.set(calls);
+    }
+
     pub(crate) fn set_login_error(&self, error: Option<Error>) {
         self.0.state.lock().login_error = error;
     }
@@ -304,7 +311,8 @@ impl FakeEtcdState {
         let Some(rights) = &self.rights else { return Ok(()) };
         let token = token.ok_or(Error::UserEmpty)?;
         let user = token.split('.').next().unwrap_or_default();
-        if token != user && token != self.token(user) {
+        let loses_race = user != "gateway" && self.lost_races.replace(self.lost_races.get().saturating_sub(1)) > 0;
+        if loses_race || token != user && token != self.token(user) {
             return Err(Error::AuthOldRevision);
         }
         let ranges = rights.get(user).ok_or(Error::InvalidAuthToken)?;

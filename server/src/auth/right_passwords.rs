@@ -1,0 +1,48 @@
+//! Remembers for a moment which passwords were right.
+//!
+//! Go's client logs in for each stream that it opens. If a fleet reconnects and each of its logins ran bcrypt, its leases
+//! would expire in the queue.
+
+use std::time::Duration;
+
+use aws_lc_rs::{hmac, rand::SystemRandom};
+use moka::sync::Cache;
+
+/// How long a check is remembered. It is short, because a fingerprint is much quicker to crack than a bcrypt hash.
+const KEPT_FOR: Duration = Duration::from_secs(60);
+const KEPT_MAX: u64 = 10_000;
+
+/// A keyed hash of a password together with the stored hash against which it is checked. So it ends with that hash.
+#[derive(Debug, PartialEq, Eq, Hash)]
+pub(super) struct Fingerprint([u8; 32]);
+
+pub(super) struct RightPasswords {
+    key: hmac::Key,
+    checked: Cache<Fingerprint, ()>,
+}
+
+impl RightPasswords {
+    pub(super) fn new() -> RightPasswords {
+        let key = hmac::Key::generate(hmac::HMAC_SHA256, &SystemRandom::new()).expect("there is randomness");
+        RightPasswords { key, checked: Cache::builder().max_capacity(KEPT_MAX).time_to_live(KEPT_FOR).build() }
+    }
+
+    pub(super) fn fingerprint(&self, stored_hash: &[u8], password: &str) -> Fingerprint {
+        let text = [&stored_hash.len().to_le_bytes(), stored_hash, password.as_bytes()].concat();
+        Fingerprint(hmac::sign(&self.key, &text).as_ref().try_into().expect("SHA-256 has 32 bytes"))
+    }
+
+    pub(super) fn contains(&self, fingerprint: &Fingerprint) -> bool {
+        self.checked.get(fingerprint).is_some()
+    }
+
+    pub(super) fn insert(&self, fingerprint: Fingerprint) {
+        self.checked.insert(fingerprint, ());
+    }
+}
+
+impl std::fmt::Debug for RightPasswords {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("RightPasswords").finish_non_exhaustive()
+    }
+}
