@@ -162,14 +162,14 @@ fn wanted_addresses(
     wanted
 }
 
-/// For each voter, one address that is connected, or else all that it may have. An address that several voters list,
-/// such as 127.0.0.1, is the last choice.
+/// For each voter, its oldest endpoint that is connected, or else all its addresses. An address that several voters
+/// list, such as 127.0.0.1, is the last choice.
 fn one_that_works(used: &[Address], connected: &[Address], voters: &[Vec<Address>]) -> Vec<Address> {
     let is_own = |address: &&Address| voters.iter().filter(|voter| voter.contains(address)).count() == 1;
     let choose = |voter: &Vec<Address>| -> Vec<Address> {
         let mut own = voter.iter().filter(is_own).peekable();
         let chosen = match own.peek() {
-            Some(_) => own.clone().find(|address| connected.contains(address)),
+            Some(_) => connected.iter().find(|address| voter.contains(address) && is_own(address)),
             None => voter.iter().min_by_key(|address| !used.contains(address)),
         };
         chosen.map_or_else(|| own.cloned().collect(), |address| vec![address.clone()])
@@ -220,6 +220,13 @@ mod tests {
         for used in ["a:1,b:1", "a:1,127.0.0.1:1"] {
             assert_eq!(one_that_works(&list(used), &list(used), &voters), list("a:1,b:1,c:1"), "{used}");
         }
+    }
+
+    #[test]
+    fn the_given_address_of_a_member_is_preferred_after_an_outage() {
+        let (voters, used) = ([list("a:1,a:2")], list("a:2,a:1"));
+        assert_eq!(one_that_works(&used[..1], &[], &voters), voters[0]);
+        assert_eq!(one_that_works(&used, &used, &voters), list("a:2"));
     }
 
     #[test]

@@ -162,9 +162,11 @@ fn too_large_for(quota: &Quota, request: &Request<'_>) -> Option<String> {
 impl Explanation<'_> {
     /// A short verdict, under the assumption that no other request has used the limits.
     pub fn verdict(&self) -> &'static str {
-        let level = self.policy.level(self.class.level);
+        let (rule, level) = (self.policy.rule(self.class.rule), self.policy.level(self.class.level));
+        let may_wait = rule.on_limit != OnLimit::Reject && !(rule.limits.is_empty() && rule.total.is_empty());
         match (self.never.is_empty(), level.exempt) {
             (false, _) => "refused",
+            (true, true) if may_wait => "passes, or waits at a limit",
             (true, true) => "passes, never waits",
             (true, false) => "passes, or waits in a queue",
         }

@@ -39,6 +39,8 @@ const OF_ADDRESS: u32 = 5;
 const BURST_SECONDS: u32 = 10;
 /// The most logins that may wait as bystanders, of all addresses together.
 pub const BYSTANDERS_MAX: usize = 4_096;
+/// The size of the largest request that may wait for long, because it keeps its memory meanwhile.
+pub const WAITING_BYTES_MAX: usize = 4 << 10;
 /// After this time, a wrong password counts as new again, because it may have become the right one.
 const REPEATED_WITHIN: Duration = Duration::from_secs(60);
 
@@ -89,7 +91,9 @@ impl FailedLoginLimiter {
     /// of being refused, because Go's client ends its watches after a refusal.
     pub fn is_bystander(&self, now: Instant, address: IpAddr, user: &[u8], password: &[u8]) -> bool {
         let [of_password, (of_user, _), ..] = self.counters(address, user, password);
-        !self.has_failed_recently(now, of_password) && self.wait_for(now, of_user).is_zero()
+        user.len() + password.len() <= WAITING_BYTES_MAX
+            && !self.has_failed_recently(now, of_password)
+            && self.wait_for(now, of_user).is_zero()
     }
 
     fn wait_for(&self, now: Instant, key: u64) -> Duration {

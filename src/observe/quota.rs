@@ -82,8 +82,8 @@ pub fn quota(args: &[String]) -> Result<ExitCode, Problem> {
         if let [Quota { quota, leftover_key: Some(key), .. }, more @ ..] = of_key {
             let more = if more.is_empty() { String::new() } else { format!(" and {} more", more.len()) };
             print_error(&format!(
-                "warning: the cluster enforces quota {}{more} by the key {}, not by this gateway's policy; delete the \
-                 key if no gateway or member has its policy any more\n",
+                "warning: a Forebay leader enforces quota {}{more} by the key {}, not by this gateway's policy; delete \
+                 the key if no gateway or member has its policy any more\n",
                 quota.escape_debug(),
                 key.escape_debug()
             ));

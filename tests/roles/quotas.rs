@@ -214,6 +214,13 @@ async fn quotas_that_came_with_the_data_are_shown_by_roles_without_their_policy(
     for role in [&up, &other] {
         wait_for_report(dir, role, r#""leftoverKey":"forebay/quotas/old""#);
     }
+    // A quota of the same name for other keys does not hide one that is being tried.
+    write_policy(dir, "mode: Shadow, hard: {objects: 5}");
+    wait_for_report(dir, &other, r#""mode":"Shadow""#);
+    let record = record.replace('[', r#"[{"name":"small","prefix":"/s/","hard":{"objects":1}},"#);
+    ctl(dir, &member, &format!("put forebay/quotas/older {record}")).unwrap();
+    wait_for_report(dir, &other, r#""leftoverKey":"forebay/quotas/older""#);
+    wait_for_report(dir, &other, r#""mode":"Shadow""#);
 }
 
 #[tokio::test(flavor = "multi_thread")]

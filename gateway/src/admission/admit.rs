@@ -16,7 +16,7 @@ use tonic::Status;
 
 use super::{
     ActivePolicy, Admission, AdmissionState,
-    charge::long_wait_limit,
+    charge::{may_wait_long, rate_wait_limit},
     identity::TokenId,
     memory,
     namespace::{ClientNamespace, confine},
@@ -162,7 +162,7 @@ impl<S: Handler> AdmitLayer<S> {
             admitted.waits.rate(wait);
             shared.metrics.rate_wait.observe(wait.as_secs_f64());
             // Otherwise calls that give up would keep the places of a long line.
-            admitted_call.returns_rate = long_wait_limit(&admitted).is_some();
+            admitted_call.returns_rate = may_wait_long(&admitted);
             time::sleep(wait).boxed().await;
             admitted_call.returns_rate = false;
         }
@@ -252,6 +252,7 @@ impl<S: Handler> AdmitLayer<S> {
             client,
             token,
             rpc,
+            wait_max: rate_wait_limit(call, summary.as_ref()),
             summary,
             message: message.unwrap_or_default(),
             watchers,
@@ -259,7 +260,6 @@ impl<S: Handler> AdmitLayer<S> {
             class,
             waits: WaitTimes::default(),
             sent_at: OnceLock::new(),
-            wait_max: super::wait_limit(call.arrived_at, call.deadline),
             expected,
             cost,
             policy,

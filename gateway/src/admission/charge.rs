@@ -6,7 +6,9 @@ use std::{
     time::Duration,
 };
 
-use forebay_policies::{Charge, ChargeDecision, Limit, LimitRefusal, OnLimit, Policy, Rpc};
+use forebay_policies::{
+    Charge, ChargeDecision, Limit, LimitRefusal, OnLimit, Policy, Rpc, failed_logins::WAITING_BYTES_MAX,
+};
 use futures::FutureExt as _;
 use parking_lot::Mutex;
 use tokio::{
@@ -15,7 +17,10 @@ use tokio::{
 };
 
 use super::{AdmissionState, list_wait_limit, wait_limit};
-use crate::{clock::now, request::admitted::AdmittedRequest};
+use crate::{
+    clock::now,
+    request::{admitted::AdmittedRequest, call::Call, summary::RequestSummary},
+};
 
 /// Requests of one kind that may wait at once. The end of a request wakes all that wait for one, so their number must
 /// be small.
@@ -37,10 +42,7 @@ impl AdmissionState {
     /// A later page of a list gets more than one attempt, because after a refusal its client would begin the list
     /// again, and never get further. Each attempt joins the end of the line, so that others keep their chance.
     pub(super) async fn charge(&self, began: Instant, admitted: &AdmittedRequest, deadline: Option<Instant>) -> Charge {
-        let wait_max = match long_wait_limit(admitted) {
-            Some(limit) => deadline.map_or(limit, |deadline| limit.min(deadline.saturating_duration_since(began))),
-            None => wait_limit(began, deadline),
-        };
+        let wait_max = if may_wait_long(admitted) { admitted.wait_max } else { wait_limit(began, deadline) };
         let mut charge = self.try_charge(began, admitted, wait_max, &self.settlement_waiters.limit).await;
         if !is_later_page(admitted) {
             return charge;
@@ -99,11 +101,27 @@ impl AdmissionState {
     }
 }
 
+/// Returns how long a call may wait for a rate. A long wait takes half of its time at most, because in an overload
+/// every call would otherwise get its turn too late.
+pub(super) fn rate_wait_limit(call: &Call, summary: Option<&RequestSummary>) -> Duration {
+    let Some(limit) = long_wait_limit(call.method.rpc, summary) else {
+        return wait_limit(call.arrived_at, call.deadline);
+    };
+    call.deadline.map_or(limit, |deadline| limit.min(deadline.saturating_duration_since(call.arrived_at) / 2))
+}
+
+pub(super) fn may_wait_long(admitted: &AdmittedRequest) -> bool {
+    long_wait_limit(admitted.rpc, admitted.summary.as_ref()).is_some()
+}
+
 /// Returns how long a request may wait for a built-in rate, if its client would not recover from a refusal. Requests
 /// that take locks wait less, so they leave room for those that release them.
-pub(super) fn long_wait_limit(admitted: &AdmittedRequest) -> Option<Duration> {
-    let follows_lock = admitted.summary.as_ref().is_some_and(|summary| summary.follows_lock && summary.elects());
-    if admitted.rpc == Rpc::Authenticate { Some(LOGIN_WAIT_MAX) } else { follows_lock.then_some(LOCK_WAIT_MAX) }
+fn long_wait_limit(rpc: Rpc, summary: Option<&RequestSummary>) -> Option<Duration> {
+    let summary = summary.filter(|summary| summary.bytes <= WAITING_BYTES_MAX)?;
+    match rpc {
+        Rpc::Authenticate => Some(LOGIN_WAIT_MAX),
+        _ => (summary.follows_lock && summary.elects()).then_some(LOCK_WAIT_MAX),
+    }
 }
 
 /// Returns true for a range with a limit and a revision, as clients send for each page after the first.

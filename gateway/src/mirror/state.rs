@@ -1,6 +1,7 @@
 //! State that the feed, the reads and the watches of a mirror share.
 
 use std::{
+    collections::VecDeque,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -30,6 +31,9 @@ use crate::{
     monotonic_reads::rollback_detector::{Rollback, RollbackDetector},
     own_calls::{caller::UpstreamCaller, identity::CallerIdentity},
 };
+
+/// How long after its end a JWT may still be that of a login of a moment ago.
+const JUST_OUTDATED: Duration = Duration::from_secs(10);
 
 /// Oldest state that may answer a serializable read. Everything that the upstream committed earlier than this is
 /// included.
@@ -66,8 +70,8 @@ pub(super) struct MirrorState {
     pub(super) is_verified: watch::Sender<bool>,
     /// The revision of the upstream's users and roles, while it is known. Only JWTs show it.
     pub(super) auth_revision: watch::Sender<Option<u64>>,
-    /// When that revision last rose.
-    users_changed_at: Mutex<Option<Instant>>,
+    /// The revisions before it, each with the time at which it ended, for [`JUST_OUTDATED`].
+    past_auth_revisions: Mutex<VecDeque<(u64, Instant)>>,
     /// See [`MirrorConfig::rechecks_watches`].
     pub(super) rechecks_watches: bool,
     /// When the upstream last accepted the gateway's token in a heartbeat.
@@ -131,7 +135,7 @@ impl MirrorState {
                 following: AtomicBool::new(false),
                 is_verified: watch::Sender::new(true),
                 auth_revision: watch::Sender::new(None),
-                users_changed_at: Mutex::new(None),
+                past_auth_revisions: Mutex::default(),
                 token_accepted_at: Mutex::new(None),
             }
         })
@@ -270,16 +274,21 @@ impl MirrorState {
     }
 
     pub(super) fn set_auth_revision(&self, revision: Option<u64>) {
-        if self.auth_revision.borrow().is_some_and(|known| Some(known) < revision) {
-            *self.users_changed_at.lock() = Some(Instant::now());
+        let known = *self.auth_revision.borrow();
+        if let Some(ended) = known.filter(|_| known < revision) {
+            let mut past = self.past_auth_revisions.lock();
+            past.retain(|(_, ended_at)| ended_at.elapsed() < JUST_OUTDATED);
+            past.push_back((ended, Instant::now()));
         }
         self.auth_revision.send_if_modified(|known| std::mem::replace(known, revision) != revision);
     }
 
-    /// Returns true if a JWT of this revision may have been outdated only within this time.
-    pub(super) fn may_be_just_outdated(&self, revision: u64, period: Duration) -> bool {
-        self.auth_revision.borrow().is_some_and(|known| known <= revision)
-            || self.users_changed_at.lock().is_some_and(|changed_at| changed_at.elapsed() < period)
+    /// Returns true if a JWT of this revision may have been valid within [`JUST_OUTDATED`].
+    pub(super) fn may_be_just_outdated(&self, revision: u64) -> bool {
+        let known = *self.auth_revision.borrow();
+        let past = self.past_auth_revisions.lock();
+        let recent = past.iter().filter(|(_, ended_at)| ended_at.elapsed() < JUST_OUTDATED).map(|(past, _)| *past);
+        recent.chain(known).any(|valid| valid <= revision)
     }
 
     /// Returns the lowest revision at which a serializable read may be answered.

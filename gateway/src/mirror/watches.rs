@@ -254,6 +254,7 @@ impl PendingWatcher {
                     return self.stream.end(Status::unavailable(CHECK_AGAIN)).await;
                 }
                 FeedError::Unauthorised(status) if is_outdated_jwt(&status) && self.resumes_amid_changes_of_users() => {
+                    time::sleep(RETRY_PAUSE).await;
                     return self.stream.end(Status::unavailable(CHECK_AGAIN)).await;
                 }
                 FeedError::Unauthorised(status) => return CreateDecision::Refuse(cancel_reason(&status)),
@@ -272,13 +273,12 @@ impl PendingWatcher {
 
     /// Returns true if the gateway may have ended this watcher's last stream for a change of users or roles, and the
     /// next change has outdated the client's new JWT. On another stream, the client logs in once more. One that keeps
-    /// its JWT is refused when the changes have ended.
+    /// its JWT is refused some seconds later.
     fn resumes_amid_changes_of_users(&self) -> bool {
-        const RECENT: Duration = Duration::from_secs(10);
         let revision = self.authorization.identity().auth_revision();
         self.state.rechecks_watches
             && self.start_revision > 0
-            && revision.is_some_and(|revision| self.state.may_be_just_outdated(revision, RECENT))
+            && revision.is_some_and(|revision| self.state.may_be_just_outdated(revision))
     }
 
     fn resumes_at_lost_revision(&self) -> bool {

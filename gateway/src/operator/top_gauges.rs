@@ -152,7 +152,10 @@ impl TopClientsCollector {
             }
         }
         for (quota, leftover_key) in &self.shared.upstream_quotas.in_effect(&self.shared.active_policy.load().policy) {
-            let enforced = f64::from(quota.mode == Mode::Enforce);
+            // Beside an etcd member, a leftover quota applies only under some leaders.
+            let upstream = &self.shared.upstream_quotas;
+            let may_lapse = upstream.is_declined() && upstream.is_leftover(&quota.name);
+            let enforced = f64::from(quota.mode == Mode::Enforce && !may_lapse);
             self.quota_enforced.with_label_values(&[&*quota.name]).set(enforced);
             let is_own = leftover_key.is_none() && quota.mode == Mode::Enforce;
             let uncounted = f64::from(is_own && self.shared.are_bytes_uncounted(quota));

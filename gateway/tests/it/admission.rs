@@ -572,6 +572,25 @@ async fn logins_and_releases_of_locks_wait_for_their_built_in_rates() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_login_waits_long_only_if_it_is_small_and_has_time_left_afterwards() {
+    let setup = Setup::new(Store::default(), policy("  flowRules: []\n"));
+    let large = forebay_proto::etcdserverpb::AuthenticateRequest { name: "u".repeat(5_000), password: String::new() }
+        .encode_to_vec();
+    let late = [
+        (request(AUTHENTICATE, large), EXHAUSTED),
+        (within(request(AUTHENTICATE, ""), Duration::from_secs(8)), EXHAUSTED),
+        (within(request(AUTHENTICATE, ""), Duration::from_secs(12)), 0),
+    ];
+    let (logins, expected): (Vec<_>, Vec<_>) = late.into_iter().unzip();
+    let backlog = join_all((0..200).map(|_| setup.call(request(AUTHENTICATE, ""))));
+    let behind = async {
+        time::sleep(Duration::from_millis(10)).await;
+        join_all(logins.into_iter().map(async |login| setup.call(login).await.status().0)).await
+    };
+    assert_eq!(tokio::join!(backlog, behind).1, expected);
+}
+
+#[tokio::test(start_paused = true)]
 async fn logins_that_give_up_do_not_delay_later_ones() {
     let setup = Setup::new(Store::default(), policy("  flowRules: []\n"));
     let logins = join_all((0..1_000).map(|_| setup.call(request(AUTHENTICATE, ""))));

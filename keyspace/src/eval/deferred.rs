@@ -47,11 +47,16 @@ impl AppliedTxn {
         &self.result
     }
 
-    /// The ranges that are not evaluated yet, each with the numbers that decide how long it takes.
+    /// The ranges that are not evaluated yet.
+    pub fn ranges(&self) -> impl ExactSizeIterator<Item = &RangeRequest> {
+        self.ranges.iter().map(|range| &range.request)
+    }
+
+    /// The same ranges, each with the numbers that decide how long it takes.
     ///
     /// # Panics
     /// If the txn is not published.
-    pub fn range_sizes(&self) -> impl ExactSizeIterator<Item = (&RangeRequest, RangeSize)> {
+    pub fn range_sizes(&self) -> impl Iterator<Item = (&RangeRequest, RangeSize)> {
         self.ranges.iter().map(|DeferredRange { request, position, state }| {
             let size = match KeyRange::new(request.key.clone(), request.range_end.clone()) {
                 KeyRange::Key(_) => RangeSize { keys: 1, changed: 0 },

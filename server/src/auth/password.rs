@@ -14,7 +14,7 @@ use base64::{
 };
 use bcrypt::Version;
 use bytes::Bytes;
-use forebay_policies::failed_logins::{BYSTANDERS_MAX, FailedLoginLimiter};
+use forebay_policies::failed_logins::{BYSTANDERS_MAX, FailedLoginLimiter, WAITING_BYTES_MAX};
 use forebay_proto::authpb::User;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
@@ -126,11 +126,13 @@ impl Passwords {
         password: String,
     ) -> Result<bool, QueueError> {
         // A job stays in its queue after its client has gone, so it must be small.
+        let is_small = name.len() + password.len() <= WAITING_BYTES_MAX;
         let (name, password) = (shortened(name), shortened(&password));
         loop {
             let wait = may_try(&self.failed_logins, address, name, password)?;
             if !wait.is_zero() {
-                let _place = self.bystanders.try_acquire().map_err(|_| QueueError::TooManyRequests)?;
+                let _place =
+                    self.bystanders.try_acquire().ok().filter(|_| is_small).ok_or(QueueError::TooManyRequests)?;
                 tokio::time::sleep(wait).await;
             } else if let Some(is_right) = self.verify_in_turn(address, name, user.clone(), password).await? {
                 return Ok(is_right);
@@ -147,24 +149,28 @@ impl Passwords {
         password: &str,
     ) -> Result<Option<bool>, QueueError> {
         let fingerprint = self.right.fingerprint(user.as_ref().map_or(&[], |user| &user.password), password);
-        if self.right.contains(&fingerprint) {
-            return Ok(Some(true));
-        }
         let (cost, failed_logins, right) = (self.cost, Arc::clone(&self.failed_logins), Arc::clone(&self.right));
         let (tried, password) = (name.to_owned(), password.to_owned());
         let work = move || {
             may_try(&failed_logins, address, &tried, &password).ok().filter(Duration::is_zero)?;
-            if right.contains(&fingerprint) {
-                return Some(true);
+            // Only now have all earlier guesses counted. Before its turn, a right one would pass any number of them.
+            if let Some(took) = right.check_duration(&fingerprint) {
+                return Some((true, took));
             }
+            let began = Instant::now();
             let is_right = verify(user.as_ref(), &password, cost);
             match is_right {
-                true => right.insert(fingerprint),
+                true => right.insert(fingerprint, began.elapsed()),
                 false => failed_logins.lock().failed(Instant::now(), address, tried.as_bytes(), password.as_bytes()),
             }
-            Some(is_right)
+            Some((is_right, Duration::ZERO))
         };
-        self.workers.run(name, work).await
+        let Some((is_right, pause)) = self.workers.run(name, work).await? else { return Ok(None) };
+        // With a quick answer, a client could give up each wrong guess before a gateway sees it fail.
+        if !pause.is_zero() {
+            tokio::time::sleep(pause).await;
+        }
+        Ok(Some(is_right))
     }
 }
 
@@ -249,14 +255,21 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_right_password_is_hashed_once_and_only_for_its_own_hash() {
+    async fn a_remembered_password_takes_its_time_and_its_turn_and_ends_with_its_hash() {
         let (here, passwords) = (IpAddr::from([192, 0, 2, 1]), Passwords::new(CHEAP));
         let [old, new] = ["old", "new"].map(|password| user(&hash(password, CHEAP).unwrap()));
         let attempt =
             |user: &User, password: &str| passwords.verify(here, "u", Some(user.clone()), password.to_owned());
         assert_eq!(attempt(&old, "old").await, Ok(true));
-        assert_eq!(futures::FutureExt::now_or_never(attempt(&old, "old")), Some(Ok(true)));
+        assert!(passwords.right.check_duration(&passwords.right.fingerprint(&old.password, "old")).is_some());
+        // bcrypt would refuse this one.
+        let (pause, began) = (Duration::from_millis(50), Instant::now());
+        passwords.right.insert(passwords.right.fingerprint(&old.password, "remembered"), pause);
+        assert!(attempt(&old, "remembered").await == Ok(true) && began.elapsed() >= pause);
         assert_eq!([attempt(&old, "new").await, attempt(&new, "old").await], [Ok(false), Ok(false)]);
+        let guesses = (0..500).map(|guess| guess.to_string()).chain(["old".to_owned()]);
+        let answers = futures::future::join_all(guesses.map(|guess| attempt(&old, &guess))).await;
+        assert_eq!(answers[500], Err(QueueError::TooManyRequests));
     }
 
     #[tokio::test]

@@ -1,6 +1,6 @@
 //! Remembers for a moment which passwords were right.
 //!
-//! Go's client logs in for each stream that it opens. If a fleet reconnects and each of its logins ran bcrypt, its leases
+//! Go's client logs in for each stream that it opens. If each login of a fleet that reconnects ran bcrypt, its leases
 //! would expire in the queue.
 
 use std::time::Duration;
@@ -18,7 +18,8 @@ pub(super) struct Fingerprint([u8; 32]);
 
 pub(super) struct RightPasswords {
     key: hmac::Key,
-    checked: Cache<Fingerprint, ()>,
+    /// Has the time that each check took.
+    checked: Cache<Fingerprint, Duration>,
 }
 
 impl RightPasswords {
@@ -32,12 +33,13 @@ impl RightPasswords {
         Fingerprint(hmac::sign(&self.key, &text).as_ref().try_into().expect("SHA-256 has 32 bytes"))
     }
 
-    pub(super) fn contains(&self, fingerprint: &Fingerprint) -> bool {
-        self.checked.get(fingerprint).is_some()
+    /// Returns how long the check of this password took, if it was right.
+    pub(super) fn check_duration(&self, fingerprint: &Fingerprint) -> Option<Duration> {
+        self.checked.get(fingerprint)
     }
 
-    pub(super) fn insert(&self, fingerprint: Fingerprint) {
-        self.checked.insert(fingerprint, ());
+    pub(super) fn insert(&self, fingerprint: Fingerprint, took: Duration) {
+        self.checked.insert(fingerprint, took);
     }
 }
 

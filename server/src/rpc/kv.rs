@@ -17,7 +17,7 @@ use forebay_services::{
     disk_threads,
     range::{self, TxnResultPermit},
 };
-use futures::{FutureExt as _, future::OptionFuture, stream};
+use futures::{FutureExt as _, stream};
 use http::request::Parts;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
@@ -359,7 +359,7 @@ async fn read(member: &Member, parts: &Parts, txn: TxnRequest, deadline: Deadlin
         Ok(result)
     };
     let keys = range::txn_blocking_keys(&txn, member.reader());
-    let room = OptionFuture::from(keys.map(TxnResultPermit::of_read)).await;
+    let room = TxnResultPermit::of_read(&txn, keys).await;
     let result = off_thread(member, &txn, keys, evaluate).await?.map_err(range::read_error_status)?;
     member.auth().confirm(&caller)?;
     let size = result.encoded_len(&member.header_at(result.revision()));

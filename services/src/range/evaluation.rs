@@ -34,8 +34,8 @@ const QUEUE_KEYS: [u64; 3] = [30_000, 100_000, 300_000];
 const TURN_KEYS: u64 = 500_000;
 /// The turn of a write txn ends with the range with which it reaches this many keys.
 const TXN_TURN_KEYS: u64 = 100_000;
-/// The keys in the results of long txns whose responses have no memory yet. One txn counts as a quarter at most.
-const TXN_RESULT_KEYS: u32 = 1_000_000;
+/// For each queue: the keys in the results of txns whose responses have no memory yet. One counts as a quarter at most.
+const TXN_RESULT_KEYS: u32 = 400_000;
 
 static OF_READS: Evaluations = Evaluations::new();
 /// Apart from reads, because the write is already applied, and compactions wait for its ranges.
@@ -48,9 +48,9 @@ pub struct TxnResultPermit {
 }
 
 impl TxnResultPermit {
-    /// Waits for room for the result of a read-only txn. `keys` is from [`txn_blocking_keys`].
-    pub async fn of_read(keys: u64) -> TxnResultPermit {
-        OF_READS.reserve_result(keys).await
+    /// Waits for room for the result of a read-only txn, unless it is short. `keys` is from [`txn_blocking_keys`].
+    pub async fn of_read(txn: &TxnRequest, keys: Option<u64>) -> Option<TxnResultPermit> {
+        OF_READS.reserve_result(keys?.min(returned_max(eval::ranges(txn)))).await
     }
 }
 
@@ -84,8 +84,9 @@ pub async fn finish_txn(
     if keys <= INLINE_KEYS {
         return Ok((txn.finish(), None));
     }
-    let is_last = |txn: &AppliedTxn, count| count == txn.range_sizes().len();
-    let permit = OF_WRITES.reserve_result(if is_last(&txn, count) { keys } else { u64::MAX }).await;
+    let is_last = |txn: &AppliedTxn, count| count == txn.ranges().len();
+    let visited_max = if is_last(&txn, count) { keys } else { u64::MAX };
+    let permit = OF_WRITES.reserve_result(visited_max.min(returned_max(txn.ranges()))).await;
     let mut len = 0;
     while !is_last(&txn, count) {
         let turn = move || (len + txn.evaluate_next(count), txn);
@@ -93,7 +94,7 @@ pub async fn finish_txn(
         check(len)?;
         (count, keys) = next_turn(&txn);
     }
-    Ok((OF_WRITES.evaluate(keys, || txn.finish()).await.map_err(|_| Error::Stopped)?, Some(permit)))
+    Ok((OF_WRITES.evaluate(keys, || txn.finish()).await.map_err(|_| Error::Stopped)?, permit))
 }
 
 /// Returns the number of ranges in the next turn of a txn, and about how many keys they visit.
@@ -106,6 +107,18 @@ fn next_turn(txn: &AppliedTxn) -> (usize, u64) {
         }
     }
     (count, visited)
+}
+
+/// The most keys that these ranges return together, however many they have.
+fn returned_max<'r>(ranges: impl Iterator<Item = &'r RangeRequest>) -> u64 {
+    let of_range = |range: &RangeRequest| match range.limit {
+        _ if range.count_only => 0,
+        _ if range.range_end.is_empty() => 1,
+        // Cold values are sorted, and cut to the limit, only when the response is written.
+        limit @ 1.. if range.sort_target() != SortTarget::Value => limit.unsigned_abs(),
+        _ => u64::MAX,
+    };
+    ranges.map(of_range).fold(0, u64::saturating_add)
 }
 
 /// The most keys that a range collects, however many it has.
@@ -144,7 +157,7 @@ pub async fn evaluate_blocking<T: Send + 'static>(
 struct Evaluations {
     keys: Semaphore,
     queues: [Semaphore; QUEUE_KEYS.len() + 1],
-    txn_results: Semaphore,
+    txn_results: [Semaphore; QUEUE_KEYS.len() + 1],
 }
 
 impl Evaluations {
@@ -152,13 +165,16 @@ impl Evaluations {
         Evaluations {
             keys: Semaphore::const_new(KEYS_AT_ONCE as usize),
             queues: [const { Semaphore::const_new(TURN_KEYS as usize) }; _],
-            txn_results: Semaphore::const_new(TXN_RESULT_KEYS as usize),
+            txn_results: [const { Semaphore::const_new(TXN_RESULT_KEYS as usize) }; _],
         }
     }
 
-    async fn reserve_result(&'static self, keys: u64) -> TxnResultPermit {
-        let keys = self.txn_results.acquire_many(keys.min(u64::from(TXN_RESULT_KEYS / 4)) as u32).await;
-        TxnResultPermit { _keys: keys.expect("the semaphore is never closed") }
+    async fn reserve_result(&'static self, keys: u64) -> Option<TxnResultPermit> {
+        if keys <= INLINE_KEYS {
+            return None;
+        }
+        let room = self.txn_results[queue_of(keys)].acquire_many(keys.min(u64::from(TXN_RESULT_KEYS / 4)) as u32);
+        Some(TxnResultPermit { _keys: room.await.expect("the semaphore is never closed") })
     }
 
     async fn evaluate<T: Send + 'static>(
@@ -168,7 +184,7 @@ impl Evaluations {
     ) -> Result<T, JoinError> {
         static PROCESSORS: LazyLock<usize> =
             LazyLock::new(|| std::thread::available_parallelism().map_or(1, usize::from));
-        let queue = &self.queues[QUEUE_KEYS.partition_point(|most| *most < keys)];
+        let queue = &self.queues[queue_of(keys)];
         let turn = queue.acquire_many(keys.clamp(INLINE_KEYS, TURN_KEYS) as u32).await;
         let permit = self.keys.acquire_many(share(keys, *PROCESSORS)).await.expect("the semaphore is never closed");
         drop(turn);
@@ -179,6 +195,10 @@ impl Evaluations {
         })
         .await
     }
+}
+
+fn queue_of(keys: u64) -> usize {
+    QUEUE_KEYS.partition_point(|most| *most < keys)
 }
 
 /// Returns the part of [`KEYS_AT_ONCE`] that one evaluation takes.
@@ -196,6 +216,7 @@ mod tests {
 
     use forebay_keyspace::Keyspace;
     use forebay_proto::etcdserverpb::{Compare, RequestOp, request_op::Request};
+    use futures::FutureExt as _;
 
     use super::*;
 
@@ -274,10 +295,16 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_results_of_long_txns_wait_for_room() {
-        let four = futures::future::join_all([u64::MAX; 4].map(TxnResultPermit::of_read)).await;
-        let mut fifth = std::pin::pin!(TxnResultPermit::of_read(QUICK_TXN_KEYS));
+    async fn the_results_of_txns_wait_only_for_those_of_their_magnitude() {
+        let reserve = async |limit, keys| {
+            let range = RequestOp { request: Some(Request::RequestRange(RangeRequest { limit, ..everything() })) };
+            TxnResultPermit::of_read(&TxnRequest { success: vec![range], ..Default::default() }, Some(keys)).await
+        };
+        let four = futures::future::join_all([u64::MAX; 4].map(|keys| reserve(0, keys))).await;
+        let mut fifth = std::pin::pin!(reserve(0, u64::MAX));
         assert!(futures::poll!(&mut fifth).is_pending());
+        assert!(matches!(reserve(0, QUICK_TXN_KEYS).now_or_never(), Some(Some(_))));
+        assert!(matches!(reserve(1, u64::MAX).now_or_never(), Some(None)));
         drop(four);
         assert!(futures::poll!(fifth).is_ready());
     }

@@ -103,7 +103,10 @@ struct BudgetUsage {
 fn fullest_quota(facts: &Facts) -> Option<Finding> {
     // Several endpoints may report the same budget. The highest usage counts.
     let mut used: BTreeMap<[String; 3], (BudgetUsage, &Endpoint, String)> = BTreeMap::new();
-    for endpoint in &facts.endpoints {
+    let is_leader = |endpoint: &Endpoint| endpoint.page.as_ref()?.sum("etcd_server_is_leader").filter(|is| *is > 0.0);
+    let is_led_by_etcd = facts.endpoints.iter().any(|it| is_leader(it).is_some() && !it.is_forebay_member());
+    // Members enforce quotas only under a leader of ours.
+    for endpoint in facts.endpoints.iter().filter(|endpoint| !(is_led_by_etcd && is_member_alone(endpoint))) {
         let Some(page) = &endpoint.page else { continue };
         let name = |labels: Labels<'_>| ["quota", "prefix", "resource"].map(|label| labels.get(label));
         let amounts: BTreeMap<_, f64> =

@@ -419,6 +419,17 @@ fn quotas_are_found_before_and_when_they_are_full() {
 }
 
 #[test]
+fn the_full_quota_of_a_member_is_no_problem_while_an_etcd_leads() {
+    let full = "forebay_server_leases 0\nforebay_quota_used{quota=\"a\"} 4\nforebay_quota_hard{quota=\"a\"} 2\n";
+    for (of_leader, is_found) in [("forebay_server_leases 0\n", true), ("", false)] {
+        let mut facts = healthy_cluster();
+        facts.endpoints[0].page = Some(MetricsPage::parse(&format!("{of_leader}etcd_server_is_leader 1\n")));
+        facts.endpoints[1].page = Some(MetricsPage::parse(full));
+        assert_eq!(examine(&facts).iter().any(|finding| finding.check == "quotas"), is_found);
+    }
+}
+
+#[test]
 fn a_port_without_room_for_connections_is_found() {
     let page = |limit: &str, ports: u8| {
         MetricsPage::parse(&format!("forebay_ports_at_connection_limit{{limit=\"{limit}\"}} {ports}\n"))

@@ -13,7 +13,7 @@ use std::{
 use arc_swap::ArcSwap;
 use bytes::Bytes;
 use forebay_policies::{
-    HardLimits, Policy, Quota,
+    HardLimits, Mode, Policy, Quota,
     file::{quotas_from_json, quotas_to_json},
 };
 use forebay_proto::{
@@ -70,10 +70,14 @@ impl QuotaReport {
         let mut leftover: Vec<(Quota, String)> = Vec::new();
         let unknown = stored.iter().filter(|quota| !own.contains_key(&quota.name));
         leftover.extend(unknown.map(|quota| (quota.clone(), stored_key(policy.stored_name()))));
+        let shadowed = policy.quotas.iter().filter(|quota| quota.mode == Mode::Shadow);
+        let trials: HashMap<&str, &Quota> = shadowed.map(|quota| (quota.name.as_str(), quota)).collect();
+        // Reports tell quotas apart only by name.
+        let would_hide_trial = |other: &Quota| trials.get(&*other.name).is_some_and(|own| own.prefix != other.prefix);
         for other in &response.others {
             let quotas = quotas_from_json(&other.quotas).unwrap_or_default().into_iter();
-            let reachable = quotas.filter(|quota| policy.lets_clients_reach(&quota.prefix));
-            leftover.extend(reachable.map(|quota| (quota, stored_key(&other.policy))));
+            let shown = quotas.filter(|quota| policy.lets_clients_reach(&quota.prefix) && !would_hide_trial(quota));
+            leftover.extend(shown.map(|quota| (quota, stored_key(&other.policy))));
         }
         let names = leftover.iter().map(|(quota, _)| quota.name.clone());
         let confirmed = stored.iter().filter(|quota| response.held && own.get(&quota.name) == Some(quota));
@@ -124,7 +128,7 @@ impl UpstreamQuotas {
     }
 
     /// Returns true if the upstream is known to leave the quotas to the gateway.
-    pub(super) fn is_declined(&self) -> bool {
+    pub(crate) fn is_declined(&self) -> bool {
         self.report.load().is_declined
     }
 
@@ -161,7 +165,11 @@ impl UpstreamQuotas {
         }
         let limit = REFRESH_MAX + 2 * gateway_client.upstream().round_trip();
         let answered = time::timeout(limit, send_quotas(gateway_client, policy, Bytes::new())).await;
-        let QuotaReport { usage, .. } = QuotaReport::new(policy, &answered.map_err(|_| Error::Timeout)??);
+        let QuotaReport { usage, .. } = match answered.map_err(|_| Error::Timeout)? {
+            // An etcd member of a mixed cluster has answered.
+            Err(status) if asked.is_declined && status.code() == Code::Unimplemented => return Ok(()),
+            response => QuotaReport::new(policy, &response?),
+        };
         // A poll that has ended meanwhile may have confirmed other quotas, so its report stays.
         self.report.compare_and_swap(&asked, Arc::new(QuotaReport { usage, ..QuotaReport::clone(&asked) }));
         Ok(())
@@ -212,10 +220,7 @@ impl Admission {
                         self.0.upstream_quotas.record_response(&active_policy.policy, &response);
                         let is_stored = quotas_from_json(&response.quotas).is_ok_and(|stored| stored == quotas);
                         if has_any && !is_new && !is_stored {
-                            tracing::warn!(
-                                "the cluster's copy of the quotas was changed, by a restore, a delete or a gateway with \
-                                 another policy of this name; storing this gateway's again"
-                            );
+                            warn_of_changed_record(&response);
                             last_sent = None;
                             // Nothing limits writes meanwhile. Gateways with different quotas take turns more slowly.
                             if response.quotas.is_empty() {
@@ -275,6 +280,17 @@ impl Admission {
         }
         true
     }
+}
+
+fn warn_of_changed_record(response: &HoldResponse) {
+    let next = match response.held || !response.quotas.is_empty() {
+        true => "storing this gateway's again",
+        false => "while an etcd is a member, only gateways enforce them",
+    };
+    tracing::warn!(
+        "the cluster's copy of the quotas was changed, by a restore, a delete or a gateway with another policy of this \
+         name; {next}"
+    );
 }
 
 /// Warns if a policy with enforced quotas gets another name. Other gateways may still use the old one, so its quotas

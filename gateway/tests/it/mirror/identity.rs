@@ -214,6 +214,8 @@ async fn a_watcher_that_resumes_with_a_jwt_of_a_moment_ago_gets_another_login() 
         assert_eq!(stream.try_next().await.unwrap_err().0, 14);
         sleep(Duration::from_secs(pause)).await;
     }
+    setup.etcd.set_jwt_revision(7);
+    sleep(Duration::from_secs(2)).await;
     let refused = setup.watch(Some(&token)).await.create(resumed()).await;
     assert!(refused.canceled && refused.cancel_reason.contains("revision of auth store is old"), "{refused:?}");
 }
