@@ -370,9 +370,10 @@ async fn deletes_without_a_compaction_are_refused_while_the_member_can_still_sta
 
 async fn keys_beyond_the_memory_limit_and_a_limit_below_the_keys_are_refused() -> anyhow::Result<()> {
     within(async {
-        let args = ["--memory-limit=200MiB", "--log-level=warn"];
+        // With less, the code of a debug build takes the process to 96 % before keys take their part.
+        let args = ["--memory-limit=256MiB", "--log-level=warn"];
         let (mut target, kv) = member(&args).await?;
-        let mut keys = (0..52_000).map(|n| format!("{n:08000}"));
+        let mut keys = (0..67_000).map(|n| format!("{n:08000}"));
         let refusal = loop {
             match put_all(&kv, &mut keys, 1).await.expect_err("twice the limit does not fit") {
                 status if status.message() == Error::TooManyRequests.message() => {
@@ -382,7 +383,7 @@ async fn keys_beyond_the_memory_limit_and_a_limit_below_the_keys_are_refused() -
             }
         };
         assert_eq!(refusal.message(), Error::NoSpace.message());
-        assert!(target.anonymous_memory()? <= 200 << 20);
+        assert!(target.anonymous_memory()? <= 256 << 20);
         let warning = "keys, leases and watchers use most of the memory";
         assert!(target.logs().contains(warning), "a warning comes first: {}", target.logs());
         examine(&[&format!("--endpoints={}", target.url())])?.expect("memory", "FAIL", "new data is refused")?;
