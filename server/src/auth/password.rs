@@ -267,9 +267,23 @@ mod tests {
         passwords.right.insert(passwords.right.fingerprint(&old.password, "remembered"), pause);
         assert!(attempt(&old, "remembered").await == Ok(true) && began.elapsed() >= pause);
         assert_eq!([attempt(&old, "new").await, attempt(&new, "old").await], [Ok(false), Ok(false)]);
-        let guesses = (0..500).map(|guess| guess.to_string()).chain(["old".to_owned()]);
-        let answers = futures::future::join_all(guesses.map(|guess| attempt(&old, &guess))).await;
-        assert_eq!(answers[500], Err(QueueError::TooManyRequests));
+        // The guesses are used up while the right password waits for its turn.
+        let (release, released) = std::sync::mpsc::channel::<()>();
+        let released = Arc::new(Mutex::new(released));
+        let hold = |_| {
+            passwords.workers.run("u", {
+                let released = Arc::clone(&released);
+                move || released.lock().recv().is_err()
+            })
+        };
+        let guess = async {
+            (0..200_u8).for_each(|guess| passwords.failed_logins.lock().failed(Instant::now(), here, b"u", &[guess]));
+            drop(release);
+        };
+        let threads = std::thread::available_parallelism().map_or(1, usize::from);
+        let (_, late, ()) =
+            tokio::join!(biased; futures::future::join_all((0..threads).map(hold)), attempt(&old, "old"), guess);
+        assert_eq!(late, Err(QueueError::TooManyRequests));
     }
 
     #[tokio::test]

@@ -3,7 +3,7 @@
 //! Go's client logs in for each stream that it opens. If each login of a fleet that reconnects ran bcrypt, its leases
 //! would expire in the queue.
 
-use std::time::Duration;
+use std::{sync::LazyLock, time::Duration};
 
 use aws_lc_rs::{hmac, rand::SystemRandom};
 use moka::sync::Cache;
@@ -17,15 +17,19 @@ const KEPT_MAX: u64 = 10_000;
 pub(super) struct Fingerprint([u8; 32]);
 
 pub(super) struct RightPasswords {
-    key: hmac::Key,
+    /// Made with the first login, because the generator takes memory that a member without auth need not spend.
+    key: LazyLock<hmac::Key>,
     /// Has the time that each check took.
     checked: Cache<Fingerprint, Duration>,
 }
 
 impl RightPasswords {
     pub(super) fn new() -> RightPasswords {
-        let key = hmac::Key::generate(hmac::HMAC_SHA256, &SystemRandom::new()).expect("there is randomness");
-        RightPasswords { key, checked: Cache::builder().max_capacity(KEPT_MAX).time_to_live(KEPT_FOR).build() }
+        let generate = || hmac::Key::generate(hmac::HMAC_SHA256, &SystemRandom::new()).expect("there is randomness");
+        RightPasswords {
+            key: LazyLock::new(generate),
+            checked: Cache::builder().max_capacity(KEPT_MAX).time_to_live(KEPT_FOR).build(),
+        }
     }
 
     pub(super) fn fingerprint(&self, stored_hash: &[u8], password: &str) -> Fingerprint {
