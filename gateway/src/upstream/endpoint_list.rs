@@ -132,7 +132,10 @@ impl EndpointList {
         };
         if !reached.is_empty() {
             for gone in list.extract_if(.., |endpoint| !is_wanted(endpoint) && !is_needed(endpoint)) {
-                tracing::info!(endpoint = %gone.address, "removed an endpoint that is no longer in the member list, or is spare");
+                tracing::info!(
+                    endpoint = %gone.address,
+                    "removed an endpoint that is no longer in the member list, or is spare"
+                );
                 self.cluster.retire(gone.index);
                 self.context.metrics.remove_endpoint(&gone.address.to_string());
                 let keeper = keepers.all.iter_mut().find(|keeper| Arc::ptr_eq(&keeper.endpoint, &gone));
