@@ -357,7 +357,8 @@ async fn a_member_catches_up_by_a_snapshot_although_one_of_its_urls_is_silent() 
     }
     // The other URL refuses at once, so the leader is now waiting at the silent one.
     tokio::time::sleep(Duration::from_millis(500)).await;
-    cluster.nodes.push(follower.start().await);
+    let back = tokio::time::timeout(Duration::from_secs(120), follower.start()).await;
+    cluster.nodes.push(back.expect("the snapshot arrives"));
     cluster.agree().await;
 }
 
