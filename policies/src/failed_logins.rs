@@ -78,8 +78,15 @@ impl FailedLoginLimiter {
         FailedLoginLimiter { clients, hasher, clock: (FakeRelativeClock::default(), now), failures }
     }
 
+    /// Returns how long a login must wait for the wrong passwords of others at its address. If its own stand against
+    /// it, the error is the time until it is allowed again.
+    pub fn check(&self, now: Instant, address: IpAddr, user: &[u8], password: &[u8]) -> Result<Duration, Duration> {
+        let wait = self.wait(now, address, user, password);
+        if wait.is_zero() || self.is_bystander(now, address, user, password) { Ok(wait) } else { Err(wait) }
+    }
+
     /// The time until a login of this user from this address is allowed; zero if it is allowed now.
-    pub fn wait(&self, now: Instant, address: IpAddr, user: &[u8], password: &[u8]) -> Duration {
+    fn wait(&self, now: Instant, address: IpAddr, user: &[u8], password: &[u8]) -> Duration {
         let [of_password, of_user, guesses, repetitions] = self.counters(address, user, password);
         // Every login waits for new guesses. Otherwise a password that has failed once could be guessed at any speed.
         let counters = [of_password, of_user, guesses].into_iter();
@@ -89,7 +96,7 @@ impl FailedLoginLimiter {
 
     /// Returns true if only the wrong passwords of others at its address stand against a login. It should wait instead
     /// of being refused, because Go's client ends its watches after a refusal.
-    pub fn is_bystander(&self, now: Instant, address: IpAddr, user: &[u8], password: &[u8]) -> bool {
+    fn is_bystander(&self, now: Instant, address: IpAddr, user: &[u8], password: &[u8]) -> bool {
         let [of_password, (of_user, _), ..] = self.counters(address, user, password);
         user.len() + password.len() <= WAITING_BYTES_MAX
             && !self.has_failed_recently(now, of_password)

@@ -76,13 +76,7 @@ impl LoginLimiter {
 
     /// Returns how long a login must wait for the wrong passwords of others at its address. Fails for its own.
     pub(super) fn check(&self, address: IpAddr, user: &[u8], message: &[u8]) -> Result<Duration, Refusal> {
-        let (failed, now) = (self.failed.lock(), now());
-        let wait = failed.wait(now, address, user, message);
-        if wait.is_zero() || failed.is_bystander(now, address, user, message) {
-            Ok(wait)
-        } else {
-            Err(Refusal::guesses(wait))
-        }
+        self.failed.lock().check(now(), address, user, message).map_err(Refusal::guesses)
     }
 }
 

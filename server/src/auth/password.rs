@@ -186,13 +186,8 @@ fn may_try(
     name: &str,
     password: &str,
 ) -> Result<Duration, QueueError> {
-    let (failed_logins, now, name, password) =
-        (failed_logins.lock(), Instant::now(), name.as_bytes(), password.as_bytes());
-    let wait = failed_logins.wait(now, address, name, password);
-    match wait.is_zero() || failed_logins.is_bystander(now, address, name, password) {
-        true => Ok(wait),
-        false => Err(QueueError::TooManyRequests),
-    }
+    let checked = failed_logins.lock().check(Instant::now(), address, name.as_bytes(), password.as_bytes());
+    checked.map_err(|_| QueueError::TooManyRequests)
 }
 
 #[cfg(test)]

@@ -129,21 +129,25 @@ impl Link {
     /// The URL that worked last, or the next one to try.
     pub(super) fn url(&self) -> String {
         let urls = self.urls.borrow();
-        urls.get(self.picked.load(Ordering::Relaxed) % urls.len().max(1)).cloned().unwrap_or_default()
+        urls.get(self.picked_index(&urls)).cloned().unwrap_or_default()
     }
 
     /// All URLs, beginning with [`Link::url`].
     pub(super) fn urls(&self) -> Vec<String> {
         let mut urls = self.urls.borrow().clone();
-        let picked = self.picked.load(Ordering::Relaxed) % urls.len().max(1);
+        let picked = self.picked_index(&urls);
         urls.rotate_left(picked);
         urls
+    }
+
+    fn picked_index(&self, urls: &[String]) -> usize {
+        self.picked.load(Ordering::Relaxed) % urls.len().max(1)
     }
 
     /// Changes to the next URL, because `failed` does not respond. Several tasks may report the same failure.
     pub(super) fn try_next_url(&self, failed: &str) {
         let urls = self.urls.borrow();
-        if urls.get(self.picked.load(Ordering::Relaxed) % urls.len().max(1)).is_some_and(|url| url == failed) {
+        if urls.get(self.picked_index(&urls)).is_some_and(|url| url == failed) {
             self.picked.fetch_add(1, Ordering::Relaxed);
         }
     }

@@ -235,7 +235,12 @@ impl Peers {
         self.0.links.load().get(&id).cloned()
     }
 
-    /// The peer URLs of another member. The first one is that of raft's messages, so it works if any is known to.
+    /// The peer URL of another member that raft's messages go to. It works if any is known to.
+    pub(crate) fn url(&self, id: u64) -> Option<String> {
+        self.link(id).map(|link| link.url()).filter(|url| !url.is_empty())
+    }
+
+    /// All peer URLs of another member, beginning with [`Peers::url`].
     pub(crate) fn urls(&self, id: u64) -> Vec<String> {
         self.link(id).map(|link| link.urls()).unwrap_or_default()
     }

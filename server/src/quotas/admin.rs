@@ -75,7 +75,7 @@ impl Member {
     /// member that cannot be reached cannot lead.
     pub(crate) async fn enforces_quotas(&self) -> bool {
         let cluster_state = self.0.cluster.current();
-        let urls = cluster_state.members.iter().filter_map(|member| self.0.peers.urls(member.id).into_iter().next());
+        let urls = cluster_state.members.iter().filter_map(|member| self.0.peers.url(member.id));
         let pending = urls.map(|url| async move {
             let client = self.0.peers.client();
             let pending = client.fetch(&url, Method::POST, QUOTAS_PATH, HeaderMap::new(), Body::empty(), HOLDS_TIMEOUT);

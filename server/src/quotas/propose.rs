@@ -214,7 +214,7 @@ impl Member {
 
     /// The peer URL of the leader, if another member leads.
     fn leader_url(&self) -> Option<String> {
-        self.0.peers.urls(self.raft_status().leader).into_iter().next()
+        self.0.peers.url(self.raft_status().leader)
     }
 }
 
