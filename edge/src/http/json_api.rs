@@ -216,7 +216,7 @@ impl HttpState {
 }
 
 /// The error for a JSON value that exceeds the buffer limit.
-fn too_large(bytes: u64, bytes_max: usize) -> Status {
+pub(super) fn too_large(bytes: u64, bytes_max: usize) -> Status {
     let max = bytes_max / JSON_PER_MESSAGE;
     Status::resource_exhausted(format!("grpc: received message larger than max ({bytes} vs. {max})"))
 }

@@ -21,17 +21,22 @@ use forebay_proto::json::Route;
 use futures::{Sink, SinkExt as _, Stream, StreamExt as _, stream};
 use http_body::Frame;
 use http_body_util::{BodyExt as _, StreamBody};
-use tokio::{sync::mpsc, time};
+use tokio::{
+    io::{self, AsyncRead, AsyncWrite, AsyncWriteExt as _},
+    sync::mpsc,
+    time,
+};
 use tokio_tungstenite::{
     WebSocketStream,
     tungstenite::{
         self, Message, Utf8Bytes,
+        error::CapacityError,
         handshake::derive_accept_key,
         protocol::{
-            Role, WebSocketConfig,
+            CloseFrame, Role, WebSocketConfig,
             frame::{
                 self,
-                coding::{Data, OpCode},
+                coding::{CloseCode, Data, OpCode},
             },
         },
     },
@@ -40,6 +45,7 @@ use tokio_tungstenite::{
 use self::bounded_connection::{BoundedConnection, PartialMessageSize};
 use super::{
     FORWARDED_FOR, HttpState,
+    json_api::too_large,
     plain_response::{empty, plain_error},
 };
 use crate::{Body, BoxError, Request, Response, http1::Upgrade, listener::RequestMemory};
@@ -124,19 +130,40 @@ pub(super) fn upgrade(shared: Arc<HttpState>, path: &str, request: &mut Request)
             .max_message_size(Some(shared.json_bytes_max()))
             .max_frame_size(Some(shared.json_bytes_max()));
         let socket = WebSocketStream::from_raw_socket(connection, Role::Server, Some(config)).await;
-        let (mut sink, stream) = socket.split();
+        let (mut sink, mut stream) = socket.split();
         let one_value = Route::find(&path).is_none_or(|route| !route.client_streaming());
         // When the client or the call ends, the other one ends too. Dropping the call releases everything that it
         // holds.
-        tokio::select! {
-            () = receive(stream, &partial, values, one_value) => {}
+        let oversized = tokio::select! {
+            oversized = receive(&mut stream, &partial, values, one_value) => oversized,
             () = memory.aborted() => return,
-            _ = answer(&shared, &path, call, &mut sink) => {}
+            _ = answer(&shared, &path, call, &mut sink) => None,
+        };
+        if let Some(bytes) = oversized {
+            let socket = sink.reunite(stream).expect("invariant: both halves are of one socket");
+            let status = too_large(bytes as u64, shared.json_bytes_max());
+            tokio::select! {
+                _ = time::timeout(CLOSE_TIMEOUT, refuse_message(socket, status.message())) => return,
+                () = memory.aborted() => return,
+            }
         }
         // This also answers the client's Close frame. Without the answer, a browser reports an abnormal closure.
         let _ = time::timeout(CLOSE_TIMEOUT, sink.close()).await;
     });
     Ok(response)
+}
+
+/// Closes a websocket because of a message that is too large. The rest of it is read, because the client would
+/// otherwise get a reset instead of the reason.
+async fn refuse_message<S: AsyncRead + AsyncWrite + Unpin>(
+    mut socket: WebSocketStream<BoundedConnection<S>>,
+    reason: &str,
+) -> Result<(), BoxError> {
+    socket.close(Some(CloseFrame { code: CloseCode::Size, reason: reason.into() })).await?;
+    let mut connection = socket.into_inner().into_inner();
+    connection.shutdown().await?;
+    io::copy(&mut connection, &mut io::sink()).await?;
+    Ok(())
 }
 
 /// The request that the websocket carries.
@@ -166,19 +193,24 @@ fn token(headers: &HeaderMap) -> Option<HeaderValue> {
 }
 
 /// Passes each message on as a value, until the client leaves. If the method takes one value, the body ends after the
-/// first message, so that the call begins.
+/// first message, so that the call begins. Returns the size of a message that was too large.
 async fn receive(
     mut stream: impl Stream<Item = Result<Message, tungstenite::Error>> + Unpin,
     partial: &PartialMessageSize,
     values: mpsc::Sender<Bytes>,
     one_value: bool,
-) {
+) -> Option<usize> {
     let mut values = Some(values);
-    while let Some(Ok(message)) = stream.next().await {
+    loop {
+        let message = match stream.next().await? {
+            Ok(message) => message,
+            Err(tungstenite::Error::Capacity(CapacityError::MessageTooLong { size, .. })) => return Some(size),
+            Err(_) => return None,
+        };
         let value = match message {
             Message::Text(text) => Bytes::from(text),
             Message::Binary(bytes) => bytes,
-            Message::Close(_) => return,
+            Message::Close(_) => return None,
             Message::Ping(_) | Message::Pong(_) | Message::Frame(_) => {
                 partial.skip_control_frame(message.len());
                 continue;

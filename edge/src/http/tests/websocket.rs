@@ -259,7 +259,14 @@ async fn a_message_beyond_the_limit_ends_the_websocket() {
         front_with(HttpOptions { max_message_bytes: 1000, ..HttpOptions::default() }, FakeProbes::default());
     let (mut socket, _) = open(&front, "/v3/watch", &[]).await.unwrap();
     socket.send(Message::text("[".repeat(4001))).await.unwrap();
-    assert!(!matches!(socket.next().await, Some(Ok(Message::Text(_)))));
+    assert!(matches!(socket.next().await, Some(Ok(Message::Close(Some(_))))));
+
+    // This one does not fit into the connection's buffer, so the client is still sending when it is refused.
+    let (mut socket, _) = open(&front, "/v3/watch", &[]).await.unwrap();
+    socket.send(Message::text("[".repeat(4_000_000))).await.unwrap();
+    let Some(Ok(Message::Close(Some(close)))) = socket.next().await else { panic!("no Close frame") };
+    let reason = "grpc: received message larger than max (4000000 vs. 1000)";
+    assert_eq!((u16::from(close.code), close.reason.as_str()), (1009, reason));
 }
 
 #[tokio::test]

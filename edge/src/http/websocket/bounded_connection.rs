@@ -51,6 +51,10 @@ impl<S> BoundedConnection<S> {
     pub(super) fn new(stream: S, partial: PartialMessageSize, memory: RequestMemory) -> BoundedConnection<S> {
         BoundedConnection { stream, partial, buffer: RequestBuffer::new(memory), is_write_blocked: false, reader: None }
     }
+
+    pub(super) fn into_inner(self) -> S {
+        self.stream
+    }
 }
 
 impl<S: AsyncRead + Unpin> AsyncRead for BoundedConnection<S> {
