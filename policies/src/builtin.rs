@@ -1,8 +1,8 @@
 //! The policies that are built into the binary.
 //!
 //! The first rules of a policy are built in. They exempt the operator from every limit, and keep the methods that
-//! etcd's clients depend on out of all queues. No file can change them, so no file can lock out its author. The last
-//! rule matches all other requests.
+//! etcd's clients depend on out of all queues. A file can only raise their rates, so it cannot lock out its author.
+//! The last rule matches all other requests.
 
 pub use crate::file::CATCH_ALL;
 use crate::{Limits, Policy, file};

@@ -7,6 +7,7 @@ spec:
   identity: [tlsCommonName, authUser, "metadata:x-team", peerIP, userAgent]
   trustedPeers: [10.0.0.0/24]
   admin: [CN=root, listener=admin]
+  builtInRates: {logins: 200/s, locks: 5k/s}
   priorityLevels:
     - {name: leader-election, shares: 30, queues: 1}
     - name: system

@@ -16,7 +16,7 @@ use tokio::{
     time::{self, Instant},
 };
 
-use super::{AdmissionState, list_wait_limit, wait_limit};
+use super::{AdmissionState, WAIT_MAX, list_wait_limit, wait_limit};
 use crate::{
     clock::now,
     request::{admitted::AdmittedRequest, call::Call, summary::RequestSummary},
@@ -31,10 +31,11 @@ const FLOW_WAITERS_MIN: usize = 32;
 const ALL_WAITERS_MAX: usize = 2_000;
 /// The pause between two attempts of a page that waits for other requests. An attempt may end at once.
 const ATTEMPT_PAUSE: Duration = Duration::from_millis(100);
-/// How long a login may wait for its rate, and a request that waits for a lock or releases it. At the built-in rates,
-/// 10,000 of a client wait then.
+/// How long a login may wait for its rate, and a request that waits for a lock or releases it. At the default rates,
+/// [`LONG_WAITERS_MAX`] of a client wait then.
 const LOGIN_WAIT_MAX: Duration = Duration::from_secs(500);
 const LOCK_WAIT_MAX: Duration = Duration::from_secs(10);
+const LONG_WAITERS_MAX: u64 = 10_000;
 
 impl AdmissionState {
     /// Charges a request. If the end of another request may make room for it, this waits for that end.
@@ -42,7 +43,7 @@ impl AdmissionState {
     /// A later page of a list gets more than one attempt, because after a refusal its client would begin the list
     /// again, and never get further. Each attempt joins the end of the line, so that others keep their chance.
     pub(super) async fn charge(&self, began: Instant, admitted: &AdmittedRequest, deadline: Option<Instant>) -> Charge {
-        let wait_max = if may_wait_long(admitted) { admitted.wait_max } else { wait_limit(began, deadline) };
+        let wait_max = if may_wait_long(admitted) { long_wait_at_rate(admitted) } else { wait_limit(began, deadline) };
         let mut charge = self.try_charge(began, admitted, wait_max, &self.settlement_waiters.limit).await;
         if !is_later_page(admitted) {
             return charge;
@@ -122,6 +123,14 @@ fn long_wait_limit(rpc: Rpc, summary: Option<&RequestSummary>) -> Option<Duratio
         Rpc::Authenticate => Some(LOGIN_WAIT_MAX),
         _ => (summary.follows_lock && summary.elects()).then_some(LOCK_WAIT_MAX),
     }
+}
+
+/// Shortens a long wait if the policy has raised the rate, because each waiter needs memory. It stays longer than the
+/// wait of requests that take locks.
+fn long_wait_at_rate(admitted: &AdmittedRequest) -> Duration {
+    let rate = admitted.policy.policy.rule(admitted.class.rule).limits.requests;
+    let limit = rate.map_or(Duration::MAX, |rate| rate.time_for(LONG_WAITERS_MAX).max(2 * WAIT_MAX));
+    admitted.wait_max.min(limit)
 }
 
 /// Returns true for a range with a limit and a revision, as clients send for each page after the first.

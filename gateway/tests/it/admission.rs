@@ -572,6 +572,18 @@ async fn logins_and_releases_of_locks_wait_for_their_built_in_rates() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_policy_raises_the_built_in_rates_and_shortens_their_longest_wait() {
+    let setup = Setup::new(Store::default(), policy("  builtInRates: {logins: 100/s, locks: 2k/s}\n"));
+    // The burst passes at once, and 10,000 more may wait.
+    for (path, calls, served, seconds) in [(AUTHENTICATE, 800, 800, 3), ("/v3lockpb.Lock/Unlock", 15_000, 14_000, 5)] {
+        let began = Instant::now();
+        let answers = join_all((0..calls).map(|_| setup.call(request(path, "")))).await;
+        assert_eq!(answers.iter().filter(|answer| answer.status().0 == 0).count(), served, "{path}");
+        assert_eq!(began.elapsed().as_secs(), seconds, "{path}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_login_waits_long_only_if_it_is_small_and_has_time_left_afterwards() {
     let setup = Setup::new(Store::default(), policy("  flowRules: []\n"));
     let large = forebay_proto::etcdserverpb::AuthenticateRequest { name: "u".repeat(5_000), password: String::new() }

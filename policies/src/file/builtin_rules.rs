@@ -1,10 +1,15 @@
 //! The rules that every policy contains, whatever its file says.
 
+use super::BuiltInRates;
 use crate::{
     Distinguisher, Limits, Match, Mode, OnLimit, Rpc, Rule, Scope, Subject,
     policy::{LevelId, OURS},
     units::{Quantity, Rate},
 };
+
+/// The default and lowest rates for each client. A file may only raise them, so that it cannot lock out its author.
+pub(super) const LOGINS_PER_SECOND: u64 = 20;
+pub(super) const LOCKS_PER_SECOND: u64 = 1_000;
 
 /// The operator's subjects: those that the file names, or else root. `listener=admin` is always among them, because it
 /// stands for the admin token and for the gateway's own health checks.
@@ -19,9 +24,13 @@ pub(super) fn admins(named: Option<&[Subject]>) -> Vec<Subject> {
 }
 
 /// The rules before those of the file.
-pub(super) fn first_rules(admin: Vec<Subject>, exempt: LevelId) -> Vec<Rule> {
-    let per_client =
-        |requests, burst| Limits { requests: Some(requests), burst: Some(Quantity(burst)), ..Limits::default() };
+pub(super) fn first_rules(admin: Vec<Subject>, rates: BuiltInRates, exempt: LevelId) -> Vec<Rule> {
+    let per_client = |requests: Rate, burst_seconds| {
+        let burst = Quantity(requests.amount_per_second().saturating_mul(burst_seconds));
+        Limits { requests: Some(requests), burst: Some(burst), ..Limits::default() }
+    };
+    let logins = rates.logins.unwrap_or(Rate::per_second(LOGINS_PER_SECOND));
+    let locks = rates.locks.unwrap_or(Rate::per_second(LOCKS_PER_SECOND));
     let rpcs = |rpcs: &[Rpc]| Match { rpcs: rpcs.to_vec(), ..Match::default() };
     // A refused login ends the watches of Go's client, and a refused release leaves the lock taken.
     let queued = |rule| Rule { on_limit: OnLimit::Queue, ..rule };
@@ -29,15 +38,10 @@ pub(super) fn first_rules(admin: Vec<Subject>, exempt: LevelId) -> Vec<Rule> {
     vec![
         ours("admin", Match { subjects: admin, ..Match::default() }, exempt, Limits::default()),
         // Checking a password is slow on purpose, so many guesses could use up the CPU.
-        queued(ours("authenticate", rpcs(&[Rpc::Authenticate]), exempt, per_client(Rate::per_second(20), 100))),
+        queued(ours("authenticate", rpcs(&[Rpc::Authenticate]), exempt, per_client(logins, 5))),
         // A client that waits for a lock or an election holds a key with a lease. If the write of this key is late, the
         // client can lose its lock or its leadership.
-        queued(ours(
-            "elections",
-            Match { elections: true, ..Match::default() },
-            exempt,
-            per_client(Rate::per_second(1_000), 2_000),
-        )),
+        queued(ours("elections", Match { elections: true, ..Match::default() }, exempt, per_client(locks, 2))),
         // Each of these reads or writes the whole database.
         ours(
             "maintenance",
@@ -46,7 +50,7 @@ pub(super) fn first_rules(admin: Vec<Subject>, exempt: LevelId) -> Vec<Rule> {
             Limits { concurrency: Some(4), ..Limits::default() },
         ),
         // A loose limit, hundreds of times higher than what the busiest client of a large cluster needs.
-        ours("reserved", rpcs(&reserved), exempt, per_client(Rate::per_second(10_000), 20_000)),
+        ours("reserved", rpcs(&reserved), exempt, per_client(Rate::per_second(10_000), 2)),
     ]
 }
 

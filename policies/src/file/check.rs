@@ -8,7 +8,8 @@ mod rules;
 mod subjects;
 
 use super::{
-    Spec,
+    BuiltInRates, Spec,
+    builtin_rules::{LOCKS_PER_SECOND, LOGINS_PER_SECOND},
     locate::{PathStep, locate, write_path},
     problem::Problem,
 };
@@ -95,11 +96,22 @@ pub(super) fn check(spec: &Spec) -> Findings {
         return findings;
     }
     identity(spec, &position, &mut findings);
+    built_in_rates(spec.built_in_rates.unwrap_or_default(), &position.key("builtInRates"), &mut findings);
     levels::check(spec, &position.key("priorityLevels"), &mut findings);
     rules::check(spec, &position.key("flowRules"), &mut findings);
     quotas::check(&spec.quotas, &position.key("quotas"), &mut findings);
     namespaces::check(spec, &position, &mut findings);
     findings
+}
+
+fn built_in_rates(rates: BuiltInRates, position: &CheckPosition, findings: &mut Findings) {
+    for (key, rate, lowest) in [("logins", rates.logins, LOGINS_PER_SECOND), ("locks", rates.locks, LOCKS_PER_SECOND)] {
+        if rate.is_some_and(|rate| rate.amount_per_second() < lowest) {
+            findings
+                .error(&position.key(key), format!("the rate must be at least its default, {lowest}/s"))
+                .hint("a built-in rate can only be raised");
+        }
+    }
 }
 
 fn identity(spec: &Spec, position: &CheckPosition, findings: &mut Findings) {

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     IdentitySource, Limits, Match, Network, Subject,
-    units::{GoDuration, Percent, Quantity},
+    units::{GoDuration, Percent, Quantity, Rate},
 };
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -52,6 +52,8 @@ pub struct Spec {
     pub trusted_peers: Vec<Network>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub admin: Option<Vec<Subject>>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub built_in_rates: Option<BuiltInRates>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub priority_levels: Vec<LevelSpec>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -60,6 +62,16 @@ pub struct Spec {
     pub quotas: Vec<QuotaSpec>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub namespaces: Vec<NamespaceSpec>,
+}
+
+/// Higher rates for the built-in rules.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+pub struct BuiltInRates {
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub logins: Option<Rate>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub locks: Option<Rate>,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

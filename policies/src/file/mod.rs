@@ -1,6 +1,6 @@
 //! Reads a policy file. The result is a [`Policy`], or a list of all problems in the file.
 //!
-//! [`saved`] removes what editors add to a file. [`read`] finds unknown keys and invalid values. [`check`] finds
+//! [`cleanup`] removes what editors add to a file. [`read`] finds unknown keys and invalid values. [`check`] finds
 //! entries that make no sense. Each problem has a line and a column, and one call reports all of them.
 
 mod builtin_rules;
@@ -20,8 +20,8 @@ pub use self::{
     cleanup::{clean, decode, stray_fence},
     diff::{Difference, diff},
     document::{
-        Allowed, CATCH_ALL, CodelSpec, Distinguisher, Document, Hard, LevelSpec, Mode, NamespaceSpec, OnLimit,
-        QuotaSpec, RuleSpec, Scope, Segment, Spec,
+        Allowed, BuiltInRates, CATCH_ALL, CodelSpec, Distinguisher, Document, Hard, LevelSpec, Mode, NamespaceSpec,
+        OnLimit, QuotaSpec, RuleSpec, Scope, Segment, Spec,
     },
     problem::Problem,
     quotas::{QUOTAS_MAX, quotas_from_json, quotas_to_json},

@@ -30,7 +30,7 @@ pub(super) fn policy(document: &Document) -> Policy {
     let mut rules: Vec<Rule> = spec.flow_rules.iter().map(|rule| rule.resolve(level(&rule.priority_level))).collect();
     rules.sort_by_key(|rule| rule.precedence);
     let admin = builtin_rules::admins(spec.admin.as_deref());
-    rules.splice(..0, builtin_rules::first_rules(admin, level(EXEMPT)));
+    rules.splice(..0, builtin_rules::first_rules(admin, spec.built_in_rates.unwrap_or_default(), level(EXEMPT)));
     rules.push(builtin_rules::last_rule(level(CATCH_ALL)));
     Policy {
         name: document.metadata.as_ref().map_or_else(String::new, |metadata| metadata.name.clone()),

@@ -253,8 +253,8 @@ fn every_unknown_key_is_reported_with_position_and_suggestion() {
             "line 4, column 3: spec: unknown key \"flowrules\" [did you mean flowRules?]",
             "line 6, column 17: spec.priorityLevels[0]: unknown key \"share\" [did you mean shares?]",
             "line 8, column 7: spec.priorityLevels[1]: unknown key \"queuelength\" [did you mean queueLength?]",
-            "line 9, column 3: spec: unknown key \"xyzzy\" [valid keys: admin, flowRules, identity, mode, namespaces, \
-             priorityLevels, quotas, trustedPeers]",
+            "line 9, column 3: spec: unknown key \"xyzzy\" [valid keys: admin, builtInRates, flowRules, identity, \
+             mode, namespaces, priorityLevels, quotas, trustedPeers]",
         ]
     );
 }
@@ -285,6 +285,14 @@ fn invalid_values_are_reported_with_their_position() {
         let errors = errors(text);
         assert!(errors[0].contains(part), "{text}\n{errors:?}");
     }
+}
+
+#[test]
+fn a_built_in_rate_cannot_be_lowered() {
+    assert!(load(&spec("  builtInRates: {logins: 1200/m, locks: 1k/s}")).is_ok());
+    let found = errors(&spec("  builtInRates: {logins: 1199/m, locks: 999/s}"));
+    let wanted = ["logins: the rate must be at least its default, 20/s", "locks: the rate must be at least its"];
+    assert!(found.len() == 2 && found.iter().zip(wanted).all(|(found, wanted)| found.contains(wanted)), "{found:?}");
 }
 
 #[test]
