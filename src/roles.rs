@@ -182,6 +182,7 @@ pub async fn gateway(config: GatewayConfig) -> anyhow::Result<RoleExit> {
     let mut file = config.policy.clone().map(|path| PolicyFile::new(path, options));
     let gateway_config = Config {
         advertise_client_urls: Url::strings(&config.advertise_client_urls),
+        hides_member_urls: config.hides_member_urls,
         endpoint_sync: config.auto_sync,
         registration: config.registration.clone(),
         max_message_bytes: config.max_request_bytes + forebay_server::GRPC_OVERHEAD_BYTES,

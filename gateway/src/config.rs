@@ -13,6 +13,9 @@ pub struct Config {
     /// Client URLs of this gateway. If set, MemberList answers with them instead of the members' own URLs, so that
     /// clients that follow the member list stay behind the gateway.
     pub advertise_client_urls: Vec<String>,
+    /// True if MemberList must not show the members' own URLs while the policy has namespaces, even without
+    /// [`Config::advertise_client_urls`].
+    pub hides_member_urls: bool,
     /// How the gateway takes its endpoints from the member list. `None` means never.
     pub endpoint_sync: Option<EndpointSync>,
     /// Where the gateway registers itself in the upstream. The member list then contains the URLs of all gateways that
@@ -45,6 +48,7 @@ impl Default for Config {
     fn default() -> Config {
         Config {
             advertise_client_urls: Vec::new(),
+            hides_member_urls: false,
             endpoint_sync: None,
             registration: None,
             max_message_bytes: MAX_MESSAGE_BYTES,

@@ -86,7 +86,8 @@ impl Registrar {
                 }
                 Err(status) => {
                     if !std::mem::replace(&mut failed, true) {
-                        let hint = Error::PermissionDenied.matches(&status).then_some(NEEDS_PERMISSION);
+                        let is_denied = Error::PermissionDenied.matches(&status) || Error::UserEmpty.matches(&status);
+                        let hint = is_denied.then_some(NEEDS_PERMISSION);
                         let prefix = &self.registration.prefix;
                         tracing::warn!(%status, prefix, hint, "failed to register this gateway");
                     }

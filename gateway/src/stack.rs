@@ -71,7 +71,9 @@ pub(crate) fn build(
             only_if(may_exceed_quota, QuotaLayer::new(inner, admission.clone(), upstream.clone(), mirror_view.clone()))
         }))
         // Keeps clients that follow the member list behind the gateways.
-        .layer(layer_fn(|inner| only_if(is(Rpc::MemberList), MemberListLayer::new(inner, client_urls.clone()))))
+        .layer(layer_fn(|inner| {
+            only_if(is(Rpc::MemberList), MemberListLayer::new(inner, client_urls.clone(), config.hides_member_urls))
+        }))
         // Tells clients that check health about all endpoints together.
         .layer(layer_fn(|inner| only_if(asks_for_health, HealthLayer::new(inner, upstream.clone()))))
         // Keeps a client's keep-alive stream open when the upstream stream behind it breaks.

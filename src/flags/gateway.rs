@@ -12,13 +12,13 @@ mod table;
 mod tls;
 mod validate;
 
+use self::validate::validate;
 pub use self::{
     config::GatewayConfig,
     settings::{GatewaySettings, STREAMS_MAX},
     table::flags,
     tls::{GatewayTls, UpstreamTls},
 };
-use self::{settings::MEMBER_LIST_GATEWAY, validate::validate};
 use super::{
     Environment, Failure, FailureKind, Invocation, Notice, Problem, ValidConfig,
     layered::{self, LayeredSettings, Origin, Sources},
@@ -77,13 +77,12 @@ fn finish(
     }
     notices.extend(settings.tls.notices(&settings.listen_client_urls));
     notices.extend(ineffective::notices(&settings));
-    let advertises_own_urls = settings.member_list == MEMBER_LIST_GATEWAY;
     match validate(settings) {
         Ok(config) => {
-            if advertises_own_urls && config.advertise_client_urls.is_empty() {
+            if config.hides_member_urls && config.advertise_client_urls.is_empty() {
                 notices.push(Notice::new(
                     Level::Warn,
-                    "clients that sync their endpoints from the member list will bypass this gateway: set \
+                    "clients that sync their endpoints from the member list may bypass this gateway: set \
                      --advertise-client-urls to the URLs where they reach it",
                 ));
             }

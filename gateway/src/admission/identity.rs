@@ -173,8 +173,9 @@ impl Identities {
         let common_name = tls.and_then(|tls| tls.common_name.as_deref()).map(Arc::from);
         let user = match token {
             Some(token) => self.users.get(&token),
-            // As in etcd, the certificate of a JSON client is no user.
-            None => common_name.clone().filter(|_| self.has_certificate_users && extensions.get::<TlsPeer>().is_some()),
+            // The member gives a JSON client no rights for its certificate. But while auth is off, it needs none, and
+            // must not escape its user's namespace and limits.
+            None => common_name.clone().filter(|_| self.has_certificate_users),
         };
         // A later policy applies to the new watchers of an open stream, and may use the agent.
         let needs_agent = identity_rules.agents || request.uri().path() == WATCH;
@@ -258,11 +259,10 @@ mod tests {
             }
             Identities::new(has_certificate_users).identify(&mut request, &IdentityRules::default(), None).0.user
         };
-        assert_eq!(user(true, &[], false).as_deref(), Some("alice"));
-        assert_eq!(
-            [user(false, &[], false), user(true, &[("token", "t")], false), user(true, &[], true)],
-            [None, None, None]
-        );
+        for is_json in [false, true] {
+            assert_eq!(user(true, &[], is_json).as_deref(), Some("alice"));
+            assert_eq!([user(false, &[], is_json), user(true, &[("token", "t")], is_json)], [None, None]);
+        }
     }
 
     #[test]

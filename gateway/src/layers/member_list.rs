@@ -3,13 +3,22 @@
 //! Clients that follow the list (clientv3's AutoSync, `etcdctl member list`) would otherwise bypass the gateway. The
 //! rest of the response keeps its bytes, including fields of later etcd releases.
 //!
+//! Past the gateway, a client would also leave its namespace. So a gateway that has namespaces and does not know its
+//! own URL lists the one that the client has called.
+//!
 //! A tool that must reach each member, such as `ctl defrag --cluster`, asks for the unchanged list with
 //! [`MEMBER_URLS_KEY`].
 
+use std::sync::Arc;
+
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use forebay_edge::Response;
+use forebay_edge::{
+    Request, Response,
+    tls::{JsonTlsPeer, TlsPeer},
+};
 use forebay_proto::MEMBER_URLS_KEY;
 use futures::FutureExt as _;
+use http::uri::{Authority, Scheme};
 use prost::{
     DecodeError,
     encoding::{self, DecodeContext, WireType},
@@ -31,13 +40,39 @@ const CLIENT_URLS: u32 = 4;
 pub(crate) struct MemberListLayer<S> {
     inner: S,
     client_urls: ClientUrls,
+    /// See [`Config::hides_member_urls`](crate::Config::hides_member_urls).
+    hides_member_urls: bool,
 }
 
 impl<S> MemberListLayer<S> {
-    /// Uses `client_urls` for every member that serves clients. If there are none, responses stay unchanged.
-    pub(crate) fn new(inner: S, client_urls: ClientUrls) -> MemberListLayer<S> {
-        MemberListLayer { inner, client_urls }
+    /// Uses `client_urls` for every member that serves clients.
+    pub(crate) fn new(inner: S, client_urls: ClientUrls, hides_member_urls: bool) -> MemberListLayer<S> {
+        MemberListLayer { inner, client_urls, hides_member_urls }
     }
+
+    /// Returns the URLs that replace those of the members, or `None` if the response stays unchanged.
+    fn urls_for(&self, call: &Call) -> Option<Arc<Vec<String>>> {
+        if call.request.headers().contains_key(MEMBER_URLS_KEY) {
+            return None;
+        }
+        let known = Some(self.client_urls.load_full()).filter(|urls| !urls.is_empty());
+        let has_namespaces = call.admitted.as_ref().is_some_and(|call| !call.policy.policy.namespaces.is_empty());
+        known.or_else(|| {
+            (self.hides_member_urls && has_namespaces).then(|| Arc::new(Vec::from_iter(called_url(&call.request))))
+        })
+    }
+}
+
+/// Returns the URL that the client has called. A name without a port is mostly one that a proxy has put in its place.
+fn called_url(request: &Request) -> Option<String> {
+    // The JSON API passes the host on in metadata.
+    let of_json = || Authority::try_from(request.headers().get("x-forwarded-host")?.as_bytes()).ok();
+    let authority = request.uri().authority().cloned().or_else(of_json)?;
+    let port = authority.port_u16().filter(|port| *port != 0)?;
+    let has_tls = request.extensions().get::<TlsPeer>().is_some()
+        || request.extensions().get::<JsonTlsPeer>().is_some()
+        || request.uri().scheme() == Some(&Scheme::HTTPS);
+    Some(format!("{}://{}:{port}", if has_tls { "https" } else { "http" }, authority.host()))
 }
 
 impl<S: Handler> SkippableLayer for MemberListLayer<S> {
@@ -51,12 +86,9 @@ impl<S: Handler> SkippableLayer for MemberListLayer<S> {
 impl<S: Handler> Handler for MemberListLayer<S> {
     /// Must get only MemberList calls. `stack.rs` takes all other calls past this layer.
     async fn handle(&self, call: Box<Call>) -> Result<Box<Response>, CallFailure> {
-        let client_urls = self.client_urls.load_full();
-        let wants_member_urls = call.request.headers().contains_key(MEMBER_URLS_KEY);
+        let client_urls = self.urls_for(&call);
         let response = self.inner.handle(call).await?;
-        if client_urls.is_empty() || wants_member_urls {
-            return Ok(response);
-        }
+        let Some(client_urls) = client_urls else { return Ok(response) };
         let replace_urls = async |list| rewrite(list, &client_urls).map_err(|error| CallFailure::Broken(error.into()));
         response::rewrite_unary(response, replace_urls).boxed().await
     }

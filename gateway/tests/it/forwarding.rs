@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use forebay_edge::{Request, Response, Service, grpc};
-use forebay_gateway::{Config, upstream::EndpointRank};
+use forebay_gateway::{AdmissionConfig, Config, upstream::EndpointRank};
+use forebay_policies::Policy;
 use forebay_proto::{
     etcdserverpb::{Member, MemberListResponse},
     methods::RANGE,
@@ -171,6 +172,34 @@ async fn b43_the_member_list_names_the_gateway() {
     let list = MemberListResponse::decode(answer.messages[0].clone()).unwrap();
     assert_eq!(list.members[0].client_ur_ls, ["http://gateway:2379"]);
     assert_eq!((list.members[0].id, list.members[0].name.as_str()), (7, "m"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn b43_the_member_list_leads_no_client_out_of_its_namespace() {
+    let listed = async |policy, hides_member_urls, uri: &str, host: Option<&str>| {
+        let admission = AdmissionConfig { policy, ..AdmissionConfig::default() };
+        let member = Member { client_ur_ls: vec!["http://m:2379".into()], ..Member::default() };
+        let list = FixedMemberList(MemberListResponse { members: vec![member], ..MemberListResponse::default() });
+        let (gateway, _) = local_gateway(&Config { hides_member_urls, admission, ..Config::default() }, list);
+        let mut sent = request("/", "");
+        *sent.uri_mut() = format!("{uri}/etcdserverpb.Cluster/MemberList").parse().unwrap();
+        if let Some(host) = host {
+            sent.headers_mut().insert("x-forwarded-host", host.parse().unwrap());
+        }
+        let answer = call(&gateway.api(), sent).await;
+        MemberListResponse::decode(answer.messages[0].clone()).unwrap().members[0].client_ur_ls.join(",")
+    };
+    for (uri, host, url) in [
+        ("http://front:1", None, "http://front:1"),
+        ("https://[::1]:1", None, "https://[::1]:1"),
+        ("", Some("front:2"), "http://front:2"),
+        ("http://nginx-upstream", None, ""),
+        ("", None, ""),
+    ] {
+        assert_eq!(listed(Policy::builtin_in("/a/"), true, uri, host).await, url);
+        assert_eq!(listed(Policy::builtin_in("/a/"), false, uri, host).await, "http://m:2379");
+        assert_eq!(listed(Policy::builtin(), true, uri, host).await, "http://m:2379");
+    }
 }
 
 /// A member in this process that returns a fixed member list.

@@ -21,8 +21,10 @@ pub struct GatewayConfig {
     /// Use endpoints without TLS from DNS.
     pub insecure_discovery: bool,
     pub listen_client_urls: Vec<Url>,
-    /// The client URLs in responses of MemberList. If empty, the response contains the members' own URLs.
+    /// The client URLs in responses of MemberList. Empty if they are unknown or not wanted.
     pub advertise_client_urls: Vec<Url>,
+    /// False with `--member-list=members`.
+    pub hides_member_urls: bool,
     /// The gateway's entry in the upstream, by which clients find it.
     pub registration: Option<Registration>,
     /// The prefix of all clients' keys in the upstream. Clients do not see it.

@@ -75,11 +75,7 @@ pub fn flags() -> Vec<Flag<GatewaySettings>> {
 }
 
 fn endpoints(s: &mut GatewaySettings, text: &str) -> Result<(), String> {
-    for endpoint in text.split(',').map(str::trim).filter(|endpoint| !endpoint.is_empty()).map(go::endpoint) {
-        if !s.proxy.endpoints.contains(&endpoint) {
-            s.proxy.endpoints.push(endpoint);
-        }
-    }
+    s.proxy.endpoints.extend(text.split(',').map(str::trim).filter(|endpoint| !endpoint.is_empty()).map(go::endpoint));
     Ok(())
 }
 
@@ -312,6 +308,13 @@ mod tests {
     fn endpoints_may_be_written_as_for_etcds_proxy() {
         let (config, _) = load(&["--endpoints=:1,http://a:1/v3", "--endpoints=HTTP://a:1"]).expect("accepted");
         assert_eq!(config.endpoints, ["http://127.0.0.1:1", "http://a:1"]);
+    }
+
+    #[test]
+    fn an_endpoint_that_is_spelled_in_two_ways_is_used_once() {
+        for list in ["http://a:1,a:1", "a:2379,a", "unix:p.sock:0,unix://p.sock:0"] {
+            assert_eq!(load(&["--endpoints", list]).expect("accepted").0.endpoints.len(), 1, "{list}");
+        }
     }
 
     #[test]

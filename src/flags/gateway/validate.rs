@@ -2,13 +2,14 @@
 
 use std::path::PathBuf;
 
+use forebay_gateway::upstream;
 use forebay_policies::units::Quantity;
 
 use super::{
     advertised,
     config::GatewayConfig,
     mirror,
-    settings::{GRPC_KEEPALIVE_INTERVAL, GRPC_KEEPALIVE_TIMEOUT, GatewaySettings},
+    settings::{GRPC_KEEPALIVE_INTERVAL, GRPC_KEEPALIVE_TIMEOUT, GatewaySettings, MEMBER_LIST_GATEWAY},
 };
 use crate::{
     discovery::Discovery,
@@ -42,13 +43,17 @@ pub(super) fn validate(s: GatewaySettings) -> Result<GatewayConfig, Vec<Problem>
                 .hint("for an etcd on this machine, use --endpoints=127.0.0.1:2379 and listen on another port"),
         );
     }
-    let mut endpoints = Vec::new();
+    let mut endpoints: Vec<String> = Vec::new();
     for text in given {
         match endpoint(text, s.tls.implies_upstream_tls(), &s.listen_client_urls) {
-            Ok(endpoint) if endpoints.contains(&endpoint) => {
-                problems.push(Problem::new(format!("endpoint {text} is given twice")).hint("remove the duplicate"));
+            Ok(endpoint) if !endpoints.iter().any(|known| is_same_endpoint(known, &endpoint)) => {
+                endpoints.push(endpoint)
             }
-            Ok(endpoint) => endpoints.push(endpoint),
+            // etcd's proxy accepts duplicates.
+            Ok(_) if s.serves_as_proxy => {}
+            Ok(_) => {
+                problems.push(Problem::new(format!("endpoint {text} is given twice")).hint("remove the duplicate"))
+            }
             Err(problem) => problems.push(problem),
         }
     }
@@ -141,6 +146,7 @@ pub(super) fn validate(s: GatewaySettings) -> Result<GatewayConfig, Vec<Problem>
         insecure_discovery: s.insecure_discovery,
         listen_client_urls: s.listen_client_urls,
         advertise_client_urls: own_urls,
+        hides_member_urls: s.member_list == MEMBER_LIST_GATEWAY,
         registration: registration.ok().flatten(),
         namespace: (!s.namespace.is_empty()).then_some(s.namespace),
         auto_sync,
@@ -220,6 +226,11 @@ fn endpoint(text: &str, has_tls: bool, listening: &[Url]) -> Result<String, Prob
             .hint("listen on another port, as with --listen-client-urls=http://127.0.0.1:23790")),
         None => Ok(url.as_str().to_owned()),
     }
+}
+
+/// Returns true if two URLs are spellings of one endpoint.
+fn is_same_endpoint(a: &str, b: &str) -> bool {
+    a.parse::<upstream::Address>().map_or(a == b, |a| b.parse() == Ok(a))
 }
 
 /// Returns true if a port follows the host, which may be an IPv6 address in brackets.
