@@ -4,6 +4,7 @@
 //! committed together with the index of the last entry that made them. After a crash, the member applies the entries
 //! after that index again, starting with the file's state. The result is the same.
 
+mod defragment;
 pub(crate) mod disk_reserve;
 pub(crate) mod files;
 pub(crate) mod load;
@@ -12,7 +13,6 @@ pub(crate) mod state;
 mod tombstone_space;
 
 use std::{
-    cell::Cell,
     io::Read,
     mem,
     panic::{AssertUnwindSafe, catch_unwind},
@@ -33,8 +33,11 @@ use forebay_storage::{
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use tonic::Status;
 
-use self::disk_reserve::DiskReserve;
 pub use self::ops::BackendOp;
+use self::{
+    defragment::{Defragmentations, FileClaim},
+    disk_reserve::DiskReserve,
+};
 use crate::{AllocatorControl, metrics::BackendMetrics, raft::panic_text};
 
 /// The maximum number of changes that wait for the file. When it is reached, apply waits. With a large value, apply
@@ -69,6 +72,7 @@ pub struct Backend {
     shared: Arc<BackendWriter>,
     thread: Mutex<Option<JoinHandle<()>>>,
     pub(crate) reserve: DiskReserve,
+    defragmentations: Defragmentations,
 }
 
 struct BackendWriter {
@@ -99,6 +103,7 @@ struct SnapshotRequest {
     index: u64,
     term: u64,
     deliver: Box<dyn FnOnce(SnapshotReader) + Send>,
+    _claim: FileClaim,
 }
 
 #[derive(Default)]
@@ -167,7 +172,12 @@ impl Backend {
             fail: Mutex::new(Some(Box::new(fail))),
             metrics,
         };
-        Backend { shared: Arc::new(shared), thread: Mutex::new(None), reserve: DiskReserve::default() }
+        Backend {
+            shared: Arc::new(shared),
+            thread: Mutex::new(None),
+            reserve: DiskReserve::default(),
+            defragmentations: Defragmentations::default(),
+        }
     }
 
     /// Adds the changes made by the entries up to `index`.
@@ -262,32 +272,6 @@ impl Backend {
         &self.shared.db
     }
 
-    /// Defragments the file to free disk space.
-    ///
-    /// Only the caller waits. Apply waits too if more changes are added meanwhile than the limits allow. `obstacle` is
-    /// called first, and then regularly; if it returns a reason, the copy is given up and the file stays as it is.
-    pub fn defragment(&self, obstacle: &dyn Fn() -> Option<&'static str>) -> Result<(), Status> {
-        self.flush()?;
-        if let Some(reason) = obstacle() {
-            return Err(given_up(reason));
-        }
-        let reason = Cell::new(None);
-        let is_wanted = || {
-            reason.set(self.is_stopping().then_some("the member stops").or_else(obstacle));
-            reason.get().is_none()
-        };
-        let metrics = &self.shared.metrics;
-        metrics.defragmenting.set(1);
-        let timer = metrics.defragment_seconds.start_timer();
-        let defragmented = self.shared.db.defragment_while(&is_wanted).map_err(|error| match reason.get() {
-            Some(reason) => given_up(reason),
-            None => unknown(error),
-        });
-        timer.observe_duration();
-        metrics.defragmenting.set(0);
-        defragmented
-    }
-
     /// Returns true if so many changes are waiting that apply might soon have to wait.
     pub(crate) fn is_half_full(&self) -> bool {
         self.shared.pending.lock().is_half_full()
@@ -316,7 +300,13 @@ impl Backend {
     pub(crate) fn begin_snapshot(&self, deliver: impl FnOnce(SnapshotReader) + Send + 'static) {
         let mut pending = self.shared.pending.lock();
         let (ops_len, index, term) = (pending.ops.len(), pending.index, pending.term);
-        pending.snapshots.push(SnapshotRequest { ops_len, index, term, deliver: Box::new(deliver) });
+        pending.snapshots.push(SnapshotRequest {
+            ops_len,
+            index,
+            term,
+            deliver: Box::new(deliver),
+            _claim: self.claim_for_raft(),
+        });
         (pending.dirty, pending.flush) = (true, true);
         self.shared.work.notify_one();
     }
@@ -349,11 +339,6 @@ impl Backend {
         let _ = self.shared.commit();
         self.shared.db.close();
     }
-}
-
-/// The error of a defragmentation that was given up.
-fn given_up(reason: &str) -> Status {
-    Status::unknown(format!("forebay: defragmentation was given up, because {reason}"))
 }
 
 impl Drop for Backend {
@@ -541,8 +526,9 @@ mod tests {
             backend.begin_snapshot(move |snapshot| sender.send(snapshot).unwrap());
         }
         grant(3);
-        assert!(snapshots.try_recv().is_err());
+        assert!(snapshots.try_recv().is_err() && backend.is_claimed_by_raft());
         backend.flush().unwrap();
+        assert!(!backend.is_claimed_by_raft());
         assert_eq!(content(backend.db()), (3, 3));
         for expected in [(1, 1), (2, 2)] {
             let path = dir.path().join(format!("copy {}", expected.0));

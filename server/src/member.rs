@@ -71,6 +71,8 @@ pub(crate) struct MemberInner {
     pub(crate) serving: watch::Sender<bool>,
     /// Limits the requests that scan the whole db file or keyspace at the same time.
     pub(crate) maintenance: Arc<Semaphore>,
+    /// Locked while a client's defragmentation runs.
+    pub(crate) defragmenting: Arc<tokio::sync::Mutex<()>>,
     /// Limits the clients that read a snapshot of the db file at the same time.
     pub(crate) snapshots: Arc<Semaphore>,
     /// Has permits while streams may forward several lease renewals at once.

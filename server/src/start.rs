@@ -319,6 +319,7 @@ async fn start_from_files(
         metrics,
         serving: watch::Sender::new(true),
         maintenance: Arc::new(Semaphore::new(MAINTENANCE_MAX)),
+        defragmenting: Arc::default(),
         snapshots: Arc::new(Semaphore::new(SNAPSHOTS_MAX)),
         forwarded_renewals: Arc::new(Semaphore::new(FORWARDED_RENEWALS_MAX)),
         long_renewal_queues: Arc::new(Semaphore::new(LONG_QUEUES_MAX)),

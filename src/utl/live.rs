@@ -115,8 +115,10 @@ impl ConnectionSettings {
                     .with_context(|| format!("{endpoint} does not answer"))?
                     .with_context(|| format!("snapshot of {}", self.endpoints.join(",")))?
                     .into_inner();
+            // A Forebay member sends the head of its response before it waits.
+            let mut limit = SNAPSHOT_START_TIMEOUT;
             let next = async || {
-                let piece = tokio::time::timeout(TIMEOUT, pieces.message()).await;
+                let piece = tokio::time::timeout(std::mem::replace(&mut limit, TIMEOUT), pieces.message()).await;
                 anyhow::Ok(piece.context("timed out waiting for snapshot data from the member")??)
             };
             Ok(snapshot::save(path, next, |_, _| {}).await?)

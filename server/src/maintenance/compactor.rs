@@ -5,6 +5,7 @@
 //! at a time.
 
 use std::{
+    cell::{Cell, RefCell},
     collections::VecDeque,
     panic::{AssertUnwindSafe, catch_unwind},
     sync::{
@@ -121,6 +122,7 @@ impl Compactor {
             current: None,
             backlog: compactor.backlog.clone(),
             last_removed_bytes: 0,
+            file_usage: None,
             keyspace,
             quotas,
             backend,
@@ -149,7 +151,9 @@ fn run(mut compaction: Compaction, pace: &CompactionPace, release_memory: fn()) 
     loop {
         // The thread waits for messages during the pause, so that it notices at once when the member stops. The member
         // must not wait for a long compaction, nor for one whose revision will never be published.
-        let another = match compaction.step() {
+        let has_more = compaction.step();
+        compaction.shrink_file(&pace.memory);
+        let another = match has_more || !compaction.waiting.is_empty() {
             true => compaction.scheduled.recv_timeout(pace.next_pause()),
             false => {
                 release_memory();
@@ -173,6 +177,8 @@ pub(crate) struct Compaction {
     backlog: CompactionBacklog,
     /// The bytes of keys and values that the last finished compaction has removed.
     last_removed_bytes: u64,
+    /// The state of the file after a compaction, until [`Compaction::shrink_file`] has seen it.
+    file_usage: Option<FileUsage>,
     keyspace: Arc<Mutex<Keyspace>>,
     quotas: Arc<Quotas>,
     backend: Arc<Backend>,
@@ -261,14 +267,13 @@ impl Compaction {
         let _ = current.done.send(());
         let churn = std::mem::replace(&mut self.last_removed_bytes, current.removed_bytes).min(current.removed_bytes);
         // A running backup keeps the removed pages in use, but a copy leaves them out.
-        self.shrink_file(FileUsage { size: db.size(), in_use: db.size_of_content(), churn });
+        self.file_usage = Some(FileUsage { size: db.size(), in_use: db.size_of_content(), churn });
     }
 
-    /// Shrinks a fragmented file. This rewrites at most a few times its free space, and no request waits for it.
-    fn shrink_file(&self, usage: FileUsage) {
-        if !usage.is_fragmented() {
-            return;
-        }
+    /// Shrinks a fragmented file. This rewrites at most a few times its free space. It gives way to work that cannot
+    /// wait, and the next compaction tries again.
+    fn shrink_file(&mut self, memory: &MemoryLimit) {
+        let Some(usage) = self.file_usage.take().filter(|usage| usage.is_fragmented()) else { return };
         let (reserve, db) = (&self.backend.reserve, self.backend.db());
         if reserve.db_space(db).is_some_and(|disk| !usage.can_be_copied(disk)) {
             tracing::info!(
@@ -279,9 +284,24 @@ impl Compaction {
             return;
         }
         let disk_guard = reserve.copy_guard(db);
-        let obstacle = || self.backend.is_half_full().then_some("it would block writers").or_else(&disk_guard);
-        if let Err(status) = self.backend.defragment(&obstacle) {
-            tracing::warn!(error = status.message(), "cannot release the free space of the db file");
+        let (waiting, urgent_work) = (RefCell::new(&mut self.waiting), Cell::new(None));
+        let obstacle = || {
+            let mut waiting = waiting.borrow_mut();
+            waiting.extend(self.scheduled.try_iter());
+            // Other compactions wait, because frequent ones would never let a copy end.
+            let is_awaited = waiting.iter().any(|request| !request.done.is_closed() || memory.needs_compaction());
+            let for_raft = self.backend.is_claimed_by_raft().then_some("raft needs the file for a snapshot");
+            urgent_work.set(for_raft.or(is_awaited.then_some("another compaction is urgent")));
+            let for_writers = || self.backend.is_half_full().then_some("it would block writers");
+            urgent_work.get().or_else(for_writers).or_else(&disk_guard)
+        };
+        tracing::info!(usage.size, usage.in_use, "releasing the free space of the db file");
+        match (self.backend.defragment(Instant::now(), &obstacle), urgent_work.get()) {
+            (Ok(()), _) => {}
+            (Err(_), Some(reason)) => tracing::info!(reason, "the db file keeps its size until the next compaction"),
+            (Err(status), None) => {
+                tracing::warn!(error = status.message(), "cannot release the free space of the db file");
+            }
         }
     }
 }

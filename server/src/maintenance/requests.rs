@@ -1,5 +1,7 @@
 //! Maintenance that an operator or another member requests, and the limits on how much of it runs at a time.
 
+use std::time::Instant;
+
 use forebay_keyspace::RevisionHash;
 use forebay_proto::etcdserverpb::AlarmType;
 use tokio::sync::OwnedSemaphorePermit;
@@ -34,8 +36,18 @@ impl Member {
         .await
     }
 
-    /// Defragments the db file.
-    pub(crate) fn defragment(&self) -> Result<(), Status> {
+    /// Defragments the db file. Calls take turns here, so one whose client has left makes no copy.
+    pub(crate) async fn defragment(&self) -> Result<(), Status> {
+        let requested = Instant::now();
+        let turn = self.0.defragmenting.clone().lock_owned().await;
+        self.run_maintenance(move |member| {
+            let _turn = turn;
+            member.defragment_in_turn(requested)
+        })
+        .await
+    }
+
+    fn defragment_in_turn(&self, requested: Instant) -> Result<(), Status> {
         let stops_serving = self.0.config.stop_grpc_service_on_defrag;
         if stops_serving {
             self.0.serving.send_replace(false);
@@ -44,7 +56,7 @@ impl Member {
         let is_read_only = self.is_alarm_raised(AlarmType::Nospace);
         let disk_guard = self.0.backend.reserve.copy_guard(self.0.backend.db());
         let obstacle = || disk_guard().filter(|_| !is_read_only);
-        let defragmented = self.0.backend.defragment(&obstacle);
+        let defragmented = self.0.backend.defragment(requested, &obstacle);
         // During the defragmentation there were two db files. Measure the free space again, so that the next write is
         // not refused for it.
         self.refresh_disk_reserve();

@@ -138,6 +138,7 @@ impl SnapshotReceiver {
         };
         let (from, index, began) = (id_text(message.from()), metadata.index(), Instant::now());
         tracing::info!(remote_snapshot_sender_id = from, index, "receiving database snapshot");
+        let _claim = self.backend.claim_for_raft();
         let _loan = self.backend.reserve.lend_to_snapshot();
         let file = self.save(index, message.term(), bytes).await.map_err(|error| unsaved(&error))?;
         let (bytes, took) = (fs::metadata(&file.0).ok().map(|file| file.len()), began.elapsed());

@@ -120,7 +120,7 @@ pub(super) async fn alarm(member: &Member, request: Request) -> Result<Response,
 
 pub(super) async fn defragment(member: &Member, request: Request) -> Result<Response, Status> {
     rights::unary::<DefragmentRequest>(member, request).await?;
-    member.run_maintenance(Member::defragment).await?;
+    member.defragment().await?;
     Ok(grpc::reply_message(&DefragmentResponse { header: None }))
 }
 
@@ -155,8 +155,9 @@ pub(super) async fn snapshot(member: &Member, request: Request) -> Result<Respon
         // On Linux this affects only the current thread. If it is not permitted, the thread keeps its normal priority.
         let _ = setpriority_process(None, SNAPSHOT_PRIORITY);
         let _timer = member.metrics().backend.snapshot_seconds.start_timer();
-        let mut pace = SnapshotPace::new(tokio::time::Instant::now());
         let sent = member.backend().snapshot().and_then(|(size, db)| {
+            // The client's time begins only now, because the copy may have waited for a defragmentation.
+            let mut pace = SnapshotPace::new(tokio::time::Instant::now());
             send_snapshot(&version, size, db, |frame| {
                 let deadline = pace.deadline(frame.len(), tokio::time::Instant::now());
                 runtime.block_on(async {

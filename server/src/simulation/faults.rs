@@ -85,7 +85,7 @@ impl World {
             Fault::Membership => self.change_membership(id),
             Fault::Defragment => {
                 let running = self.machines[&id].running.as_ref().expect("it runs");
-                let defragmented = catch_failpoint(|| running.backend.defragment(&|| None));
+                let defragmented = catch_failpoint(|| running.backend.defragment(std::time::Instant::now(), &|| None));
                 if !matches!(defragmented, Some(Ok(()))) {
                     self.end(id);
                 }

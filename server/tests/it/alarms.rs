@@ -1,21 +1,19 @@
 //! The backend quota, and the NOSPACE and CORRUPT alarms.
 
-use std::{
-    io,
-    path::Path,
-    sync::{Arc, atomic::Ordering},
-};
+use std::sync::{Arc, atomic::Ordering};
 
 use bytes::Bytes;
 use forebay_proto::{
     Error,
     etcdserverpb::{alarm_request::AlarmAction, request_op::Request as Op, *},
 };
-use forebay_storage::disk::{Disk, DiskFile, OsDisk, Space};
 
-use crate::support::{
-    Node, alarm, all, bytes, compaction, delete, error, eventually, get, grant, leased, nested, op, put, refusal,
-    watching_all, zero,
+use crate::{
+    disk::TestDisk,
+    support::{
+        Node, alarm, all, bytes, compaction, delete, error, eventually, get, grant, leased, nested, op, put, refusal,
+        watching_all, zero,
+    },
 };
 
 const QUOTA: u64 = 2 << 20;
@@ -214,66 +212,9 @@ async fn a_corrupt_member_refuses_writes_but_still_responds() {
     assert_eq!(node.delete(all_keys).await.unwrap().deleted, 1);
 }
 
-/// A disk that reports little free space while `is_short` is set.
-#[derive(Debug, Default)]
-struct SmallDisk {
-    is_short: std::sync::atomic::AtomicBool,
-    /// Set if 10 MiB are free beside the reserve.
-    is_tight: std::sync::atomic::AtomicBool,
-}
-
-impl Disk for SmallDisk {
-    fn open(&self, path: &Path) -> io::Result<Box<dyn DiskFile>> {
-        OsDisk.open(path)
-    }
-
-    fn create(&self, path: &Path) -> io::Result<Box<dyn DiskFile>> {
-        OsDisk.create(path)
-    }
-
-    fn create_dir_all(&self, path: &Path) -> io::Result<()> {
-        OsDisk.create_dir_all(path)
-    }
-
-    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        OsDisk.rename(from, to)
-    }
-
-    fn remove(&self, path: &Path) -> io::Result<()> {
-        OsDisk.remove(path)
-    }
-
-    fn remove_dir_all(&self, path: &Path) -> io::Result<()> {
-        OsDisk.remove_dir_all(path)
-    }
-
-    fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
-        OsDisk.list(dir)
-    }
-
-    fn exists(&self, path: &Path) -> bool {
-        OsDisk.exists(path)
-    }
-
-    fn sync_dir(&self, dir: &Path) -> io::Result<()> {
-        OsDisk.sync_dir(dir)
-    }
-
-    fn space(&self, _path: &Path) -> io::Result<Space> {
-        let free = if self.is_short.load(Ordering::Relaxed) {
-            1 << 20
-        } else if self.is_tight.load(Ordering::Relaxed) {
-            74 << 20
-        } else {
-            1 << 40
-        };
-        Ok(Space { free, total: 1 << 41 })
-    }
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn a_defragmentation_is_given_up_before_it_fills_the_disk() {
-    let disk = Arc::new(SmallDisk::default());
+    let disk = Arc::new(TestDisk::default());
     let node = Node::on_disk(disk.clone()).await;
     for key in 0..20 {
         node.put(put(&key.to_string(), &"v".repeat(1 << 20))).await.unwrap();
@@ -289,7 +230,7 @@ async fn a_defragmentation_is_given_up_before_it_fills_the_disk() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn tombstones_have_a_reserve_on_the_disk_or_their_delete_is_refused() {
-    let disk = Arc::new(SmallDisk::default());
+    let disk = Arc::new(TestDisk::default());
     let node = Node::on_disk(disk.clone()).await;
     node.grant(grant(7, 600)).await.unwrap();
     for key in 0..20 {
@@ -315,7 +256,7 @@ async fn tombstones_have_a_reserve_on_the_disk_or_their_delete_is_refused() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_nearly_full_disk_raises_the_alarm_and_space_can_still_be_freed() {
-    let disk = Arc::new(SmallDisk::default());
+    let disk = Arc::new(TestDisk::default());
     let node = Node::on_disk(disk.clone()).await;
     let revision = node.put(put("a", "1")).await.unwrap().header.unwrap().revision;
     disk.is_short.store(true, Ordering::Relaxed);

@@ -9,6 +9,8 @@ mod cluster_faults;
 mod cluster_version;
 mod concurrency;
 mod damaged_files;
+mod defragmentation;
+mod disk;
 mod disk_faults;
 mod errors;
 mod fields;
