@@ -1,6 +1,9 @@
 //! Registers the gateway in its upstream, with the same keys and values as etcd's grpc-proxy.
 //!
 //! Clients that discover endpoints through etcd, and other gateways, find this one there while it runs.
+//!
+//! A restore or `make-mirror` copies the keys to another cluster, whose clients would then move to the original. So an
+//! entry names its cluster.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -10,7 +13,7 @@ use forebay_proto::{
     Error, KeyRange,
     etcdserverpb::{
         LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseRevokeRequest,
-        LeaseRevokeResponse, PutRequest, PutResponse, RangeRequest, RangeResponse,
+        LeaseRevokeResponse, PutRequest, PutResponse, RangeRequest, RangeResponse, ResponseHeader,
     },
     mvccpb::KeyValue,
 };
@@ -56,6 +59,32 @@ struct RegistryEntry {
     addr: String,
     #[serde(default)]
     metadata: serde_json::Value,
+}
+
+/// The metadata of an entry. It is stored as a string of JSON, of which etcd's proxy reads the name.
+#[derive(Deserialize, Serialize)]
+struct EntryMetadata {
+    /// The name of the gateway's host.
+    name: String,
+    /// The ID of the cluster in hex.
+    cluster: String,
+}
+
+impl RegistryEntry {
+    /// Reads the entry of a running gateway of this cluster. One of etcd's proxy or of an operator names no cluster.
+    fn read(kv: &KeyValue, cluster_id: u64) -> Option<RegistryEntry> {
+        let entry: RegistryEntry = serde_json::from_slice(&kv.value).ok()?;
+        let metadata = entry.metadata.as_str().and_then(|text| serde_json::from_str::<EntryMetadata>(text).ok());
+        let is_copy = metadata.is_some_and(|metadata| kv.lease == 0 || metadata.cluster != format!("{cluster_id:x}"));
+        (entry.op == 0 && !entry.addr.is_empty() && !is_copy).then_some(entry)
+    }
+}
+
+/// A lease, and the cluster that has granted or renewed it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct ClusterLease {
+    id: i64,
+    cluster_id: u64,
 }
 
 /// Registers the gateway, and keeps its lease alive.
@@ -115,7 +144,7 @@ impl Registrar {
     }
 
     /// Does one round. `used_lease` is the lease with which the key was written last.
-    async fn refresh(&self, used_lease: &mut Option<i64>) -> Result<(), Status> {
+    async fn refresh(&self, used_lease: &mut Option<ClusterLease>) -> Result<(), Status> {
         // A full upstream grants no lease, but still shows which other gateways run.
         let registered = self.register(used_lease).await;
         let folder = format!("{}/", self.registration.prefix);
@@ -125,7 +154,7 @@ impl Registrar {
         let range = RangeRequest { key, range_end, ..RangeRequest::default() };
         let listed =
             self.gateway_client.unary::<RangeResponse>("/etcdserverpb.KV/Range", &range, REQUEST_TIMEOUT).await?;
-        self.client_urls.store(self.registration.urls(&listed.kvs).into());
+        self.client_urls.store(self.registration.urls(&listed.kvs, cluster_id(listed.header)).into());
         // Another gateway with the same address takes the key over, and deletes it when it stops.
         let (lease, own_key) = (registered?, self.registration.key());
         if listed.kvs.iter().all(|kv| kv.key != own_key) {
@@ -135,7 +164,7 @@ impl Registrar {
     }
 
     /// Writes the gateway's key if its lease is not `used_lease` yet. Returns the lease.
-    async fn register(&self, used_lease: &mut Option<i64>) -> Result<i64, Status> {
+    async fn register(&self, used_lease: &mut Option<ClusterLease>) -> Result<ClusterLease, Status> {
         let lease = self.live_lease().await?;
         if *used_lease != Some(lease) {
             self.put_key(lease).await?;
@@ -147,37 +176,42 @@ impl Registrar {
     }
 
     /// Renews the lease, or gets a new one if there is none.
-    async fn live_lease(&self) -> Result<i64, Status> {
+    async fn live_lease(&self) -> Result<ClusterLease, Status> {
         let known = *self.lease.lock();
         if let Some(id) = known
-            && self.renew(id).await?
+            && let Some(renewed) = self.renew(id).await?
         {
-            return Ok(id);
+            return Ok(renewed);
         }
         let grant = LeaseGrantRequest { ttl: self.registration.ttl.as_secs().cast_signed(), id: 0 };
         let granted: LeaseGrantResponse =
             self.gateway_client.unary("/etcdserverpb.Lease/LeaseGrant", &grant, REQUEST_TIMEOUT).await?;
         *self.lease.lock() = Some(granted.id);
-        Ok(granted.id)
+        Ok(ClusterLease { id: granted.id, cluster_id: cluster_id(granted.header) })
     }
 
-    /// Renews the lease. Returns false if it no longer exists.
-    async fn renew(&self, id: i64) -> Result<bool, Status> {
+    /// Renews the lease. Returns `None` if it no longer exists.
+    async fn renew(&self, id: i64) -> Result<Option<ClusterLease>, Status> {
         // The stream gets one request and then ends, so it can be used like a unary call.
         let (path, request) = ("/etcdserverpb.Lease/LeaseKeepAlive", LeaseKeepAliveRequest { id });
         let renewed: LeaseKeepAliveResponse = self.gateway_client.unary(path, &request, REQUEST_TIMEOUT).await?;
-        Ok(renewed.ttl > 0)
+        Ok((renewed.ttl > 0).then(|| ClusterLease { id, cluster_id: cluster_id(renewed.header) }))
     }
 
-    async fn put_key(&self, lease: i64) -> Result<(), Status> {
+    async fn put_key(&self, lease: ClusterLease) -> Result<(), Status> {
         let name = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
-        let metadata = serde_json::json!({ "name": name.trim() }).to_string().into();
+        let metadata = EntryMetadata { name: name.trim().to_owned(), cluster: format!("{:x}", lease.cluster_id) };
+        let metadata = serde_json::json!(metadata).to_string().into();
         let value = serde_json::to_vec(&RegistryEntry { op: 0, addr: self.registration.address.clone(), metadata })
             .expect("strings can be written as JSON")
             .into();
-        let put = PutRequest { key: self.registration.key().into(), value, lease, ..PutRequest::default() };
+        let put = PutRequest { key: self.registration.key().into(), value, lease: lease.id, ..PutRequest::default() };
         self.gateway_client.unary::<PutResponse>("/etcdserverpb.KV/Put", &put, REQUEST_TIMEOUT).await.map(drop)
     }
+}
+
+fn cluster_id(header: Option<ResponseHeader>) -> u64 {
+    header.map_or(0, |header| header.cluster_id)
 }
 
 impl Registration {
@@ -186,9 +220,8 @@ impl Registration {
     }
 
     /// Returns the sorted URLs of the registered gateways. This one runs, so it is among them even without its key.
-    fn urls(&self, keys: &[KeyValue]) -> Vec<String> {
-        let entries = keys.iter().filter_map(|kv| serde_json::from_slice::<RegistryEntry>(&kv.value).ok());
-        let added = entries.filter(|entry| entry.op == 0 && !entry.addr.is_empty()).map(|entry| entry.addr);
+    fn urls(&self, keys: &[KeyValue], cluster_id: u64) -> Vec<String> {
+        let added = keys.iter().filter_map(|kv| RegistryEntry::read(kv, cluster_id)).map(|entry| entry.addr);
         let url =
             |address: String| if address.contains("://") { address } else { format!("{}://{address}", self.scheme) };
         added.chain([self.address.clone()]).map(url).collect::<BTreeSet<_>>().into_iter().collect()
@@ -204,6 +237,17 @@ mod tests {
         let own = Registration { prefix: "p".into(), address: "b:1".into(), scheme: "http", ttl: Duration::ZERO };
         let values = [r#"{"Op":0,"Addr":"https://a:1"}"#, r#"{"Op":1,"Addr":"c:1"}"#, r#"{"Addr":""}"#, "junk"];
         let keys = values.map(|value| KeyValue { value: value.into(), ..KeyValue::default() });
-        assert_eq!(own.urls(&keys), ["http://b:1", "https://a:1"]);
+        assert_eq!(own.urls(&keys, 1), ["http://b:1", "https://a:1"]);
+    }
+
+    #[test]
+    fn an_entry_that_was_copied_from_another_cluster_is_ignored() {
+        let is_read = |metadata: &str, lease| {
+            let value = serde_json::json!({"Addr": "a:1", "Metadata": metadata}).to_string().into();
+            RegistryEntry::read(&KeyValue { value, lease, ..KeyValue::default() }, 0xab).is_some()
+        };
+        let [here, elsewhere] = ["ab", "cd"].map(|cluster| format!(r#"{{"name":"h","cluster":"{cluster}"}}"#));
+        assert!(is_read(&here, 7) && is_read(r#"{"name":"etcd-proxy"}"#, 7));
+        assert!(!is_read(&elsewhere, 7) && !is_read(&here, 0));
     }
 }
