@@ -129,6 +129,14 @@ groups:
           summary: The policy file is not in force.
           description: '{{ $labels.instance }} does not apply its policy file: it cannot be read, or another member has stored other quotas.'
           runbook_url: https://github.com/forebay/forebay/blob/main/dashboards/RUNBOOKS.md#forebaypolicystale
+      - alert: ForebayRatesNotShared
+        expr: forebay_admission_rates_unshared == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Gateways do not divide their rates.
+          description: '{{ $labels.instance }} cannot write its demand to the cluster, so the gateways together may exceed a rate.'
+          runbook_url: https://github.com/forebay/forebay/blob/main/dashboards/RUNBOOKS.md#forebayratesnotshared
       - alert: ForebayQuotaNearlyUsedUp
         expr: instance_quota_prefix:forebay_quota_used:ratio >= 0.8 unless on (instance, quota) forebay_quota_enforced == 0
         for: 5m

@@ -132,6 +132,23 @@ tests:
               runbook_url: https://github.com/forebay/forebay/blob/main/dashboards/RUNBOOKS.md#forebaypolicystale
   - interval: 1m
     input_series:
+      - series: 'forebay_admission_rates_unshared{instance="g1", job="forebay"}'
+        values: '1x10'
+      - series: 'forebay_admission_rates_unshared{instance="g2", job="forebay"}'
+        values: '0x10'
+    alert_rule_test:
+      - eval_time: 2m
+        alertname: ForebayRatesNotShared
+      - eval_time: 6m
+        alertname: ForebayRatesNotShared
+        exp_alerts:
+          - exp_labels: {instance: g1, job: forebay, severity: warning}
+            exp_annotations:
+              summary: Gateways do not divide their rates.
+              description: g1 cannot write its demand to the cluster, so the gateways together may exceed a rate.
+              runbook_url: https://github.com/forebay/forebay/blob/main/dashboards/RUNBOOKS.md#forebayratesnotshared
+  - interval: 1m
+    input_series:
       - series: 'forebay_quota_used{instance="g1", job="forebay", quota="events", prefix="/registry/events/", resource="objects"}'
         values: '850x20'
       - series: 'forebay_quota_hard{instance="g1", job="forebay", quota="events", prefix="/registry/events/", resource="objects"}'

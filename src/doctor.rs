@@ -24,6 +24,7 @@ mod text;
 use std::{fmt::Write as _, path::PathBuf};
 
 use forebay_edge::tls::{ClientOptions, KeyPair};
+use forebay_gateway::{PolicyFile, PolicyOptions};
 
 use self::{
     checks::{CheckStatus, Finding},
@@ -213,6 +214,9 @@ fn examine(settings: &DoctorSettings, env: &Environment) -> anyhow::Result<Vec<F
             let report = crate::policy::run(&["check".to_owned(), path.display().to_string()]);
             (path, report.problems.len(), report.status)
         }),
+        policy_digest: path(&settings.policy)
+            .and_then(|path| PolicyFile::new(path, PolicyOptions::default()).load().ok())
+            .map(|policy| policy.digest),
         backups: path(&settings.backups).map(|path| backups::newest_backup(&path)),
     };
     Ok(checks::examine(&facts))

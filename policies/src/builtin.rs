@@ -24,7 +24,7 @@ impl Policy {
         };
         // The limits of the built-in rules are only for operators who have written a policy file.
         policy.rules.iter_mut().for_each(|rule| rule.limits = Limits::default());
-        policy
+        Policy { digest: String::new(), ..policy }
     }
 
     /// The built-in policy for clients that are all confined to a prefix. Rules see keys with that prefix.

@@ -1,6 +1,6 @@
 //! A policy in the form that requests are checked with: rules in matching order, names resolved, defaults set.
 
-use std::time::Duration;
+use std::{collections::HashSet, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
@@ -13,6 +13,8 @@ use crate::{
 #[derive(Clone, Debug, PartialEq)]
 pub struct Policy {
     pub name: String,
+    /// Identifies the content of the file, without its comments and layout. Empty for the built-in policy.
+    pub digest: String,
     /// The sources of clients' names. The first one with a value is used.
     pub identity: Vec<IdentitySource>,
     /// Peers whose identity metadata is trusted.
@@ -285,6 +287,13 @@ impl Policy {
     /// Returns true after [`Policy::with_namespace`], whose namespace is the only kind that allows all methods.
     pub fn has_namespace_of_flag(&self) -> bool {
         self.namespaces.iter().any(|namespace| !namespace.keys_only)
+    }
+
+    /// The names of the namespaces that `next` has removed, or given another prefix.
+    pub fn namespaces_moved_by(&self, next: &Policy) -> Vec<&str> {
+        let kept: HashSet<_> = next.namespaces.iter().map(|namespace| (&namespace.name, &namespace.prefix)).collect();
+        let moved = self.namespaces.iter().filter(|namespace| !kept.contains(&(&namespace.name, &namespace.prefix)));
+        moved.map(|namespace| namespace.name.as_str()).collect()
     }
 
     /// Returns false if [`Policy::with_namespace`] keeps all clients from the keys under this prefix.

@@ -20,6 +20,7 @@
  * @property {number} shadowRefusedThen
  * @property {(Traffic & {by: string, reason: string, mode: string, firstMicros: number, lastMicros: number})[]} refusals
  * @property {(Traffic & {ruleNow: string, ruleThen: string})[]} changes
+ * @property {{client: string, prefixNow: string, prefixThen: string}[]} namespaceChanges
  * @property {string[]} notes
  */
 
@@ -196,6 +197,11 @@ function comparisonTables({ el, table, lasting }, comparison) {
     table(['CLIENT', 'WOULD REFUSE', 'DID REFUSE', 'RULE OR QUOTA', 'REASON', 'MODE', 'FIRST', 'LAST', 'RPC', 'PREFIX'],
       comparison.refusals.map(row => [row.client, row.refusedThen, row.refusedNow, row.by, row.reason, row.mode,
         time(row.firstMicros), time(row.lastMicros), row.rpc, row.prefix]), 'No client would be refused.'),
+    ...(comparison.namespaceChanges.length ? [
+      el('h3', {}, 'Clients that would see other keys'),
+      table(['CLIENT', 'NEW NAMESPACE', 'ACTIVE NAMESPACE'],
+        comparison.namespaceChanges.map(row => [row.client, row.prefixThen || '(none)', row.prefixNow || '(none)']), 'None.'),
+    ] : []),
     el('h3', {}, 'Traffic that another rule would handle'),
     table(['CLIENT', 'NEW RULE', 'ACTIVE RULE', 'RPC', 'PREFIX'],
       comparison.changes.filter(row => row.ruleNow !== row.ruleThen)

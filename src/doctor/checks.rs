@@ -3,6 +3,7 @@
 mod certificates;
 mod clients;
 mod members;
+mod policies;
 mod resources;
 
 use std::{
@@ -11,8 +12,9 @@ use std::{
 };
 
 use self::{
-    clients::{load, mirror, policy, quotas},
+    clients::{load, mirror, quotas},
     members::{elections, members, running, versions},
+    policies::policy,
     resources::{backups, connections, data, data_dir, disk_and_network, latency, log, machine, memory, space},
 };
 use super::{

@@ -38,6 +38,8 @@ pub(super) struct Facts {
     pub(super) data_dir: Option<DataDir>,
     /// The policy file, the number of its problems, and the exit status of `policy check`.
     pub(super) policy: Option<(PathBuf, usize, u8)>,
+    /// The digest of that file, if it is valid.
+    pub(super) policy_digest: Option<String>,
     pub(super) backups: Option<Backup>,
 }
 
@@ -226,7 +228,8 @@ pub(super) async fn ask(targets: &[Target], find: impl Fn(&str) -> Option<Target
     }
 }
 
-fn upstream_urls(endpoints: &[Endpoint]) -> BTreeSet<String> {
+/// The URLs of the members behind these gateways.
+pub(super) fn upstream_urls(endpoints: &[Endpoint]) -> BTreeSet<String> {
     endpoints.iter().flat_map(Endpoint::upstream).map(|(url, _)| url).collect()
 }
 

@@ -13,6 +13,9 @@ use crate::flags::Problem;
 #[derive(Debug, Deserialize)]
 struct PolicyStatus {
     name: String,
+    /// Older gateways send none.
+    #[serde(default)]
+    digest: String,
     current: bool,
     rules: Vec<RuleStatus>,
     levels: Vec<LevelStatus>,
@@ -51,7 +54,8 @@ pub fn policy_status(args: &[String]) -> Result<String, Problem> {
     let mut rules = Table::new(&["RULE", "MODE", "LEVEL", "ADMITTED", "REFUSED", "SHADOW REFUSED"]);
     let stale = if status.current { "" } else { " (the policy file is invalid; this is the last valid version)" };
     let name = if status.name.is_empty() { "without a name" } else { &status.name };
-    rules.title = format!("policy {name}{stale}");
+    let digest = if status.digest.is_empty() { String::new() } else { format!(", digest {}", status.digest) };
+    rules.title = format!("policy {name}{stale}{digest}");
     for rule in status.rules {
         let counts = [rule.admitted, rule.refused, rule.shadow_refused].map(|count| count.to_string());
         let [admitted, refused, shadow] = counts;

@@ -85,13 +85,28 @@ fn missing_facts(policy: &Policy, recording: &Recording) -> Vec<&'static str> {
 }
 
 fn render(comparison: &PolicyComparison, view: TrialView, output: OutputFormat) -> String {
-    if output == OutputFormat::Csv {
-        print_error(&caveats(comparison));
-    }
-    match view {
+    let text = match view {
         TrialView::Refusals => render_refusals(comparison, output),
         TrialView::Changes => render_changes(comparison, output),
+    };
+    if output == OutputFormat::Csv {
+        print_error(&(render_namespace_changes(comparison) + &caveats(comparison)));
+        return text;
     }
+    render_namespace_changes(comparison) + &text
+}
+
+fn render_namespace_changes(comparison: &PolicyComparison) -> String {
+    if comparison.namespace_changes.is_empty() {
+        return String::new();
+    }
+    let mut table = Table::new(&["CLIENT", "NAMESPACE NOW", "NAMESPACE THEN"]);
+    "these clients would see other keys".clone_into(&mut table.title);
+    let shown = |prefix: String| if prefix.is_empty() { "(none)".to_owned() } else { prefix };
+    for row in comparison.namespace_changes.iter().cloned() {
+        table.row([row.client, shown(row.prefix_now), shown(row.prefix_then)]);
+    }
+    format!("{table}\n")
 }
 
 /// The lines that say what the result does not cover.
@@ -115,7 +130,12 @@ fn render_changes(comparison: &PolicyComparison, output: OutputFormat) -> String
         _ if comparison.changes.is_empty() => {
             // A gateway that has just started knows few requests. One of the first release does not say how many.
             let basis = (comparison.from_micros > 0).then(|| format!("tried on {}\n", period(comparison)));
-            format!("no recent client would notice a change\n{}{}", basis.unwrap_or_default(), caveats(comparison))
+            let other = if comparison.namespace_changes.is_empty() { "a" } else { "any other" };
+            format!(
+                "no recent client would notice {other} change\n{}{}",
+                basis.unwrap_or_default(),
+                caveats(comparison)
+            )
         }
         _ => table.to_string() + &caveats(comparison),
     }
@@ -207,6 +227,20 @@ mod tests {
         let after_restart = PolicyComparison { from_micros: 1, window_seconds: 2.0, ..PolicyComparison::default() };
         let text = render_changes(&after_restart, OutputFormat::Table);
         assert!(text.ends_with("\ntried on 0 requests in 2 seconds since 00:00:00 UTC\n"), "{text}");
+    }
+
+    #[test]
+    fn a_dry_run_names_the_clients_that_change_their_namespace() {
+        let line = r#"{"atMicros":1,"attributes":["CN=a"],"rpc":"Put","request":{"key":"L2E=","value":"MQ=="}}"#;
+        let recording = forebay_gateway::read_recording(line.as_bytes()).expect("a recording");
+        let shown = |policy: Policy| {
+            let mut comparison = PolicyComparison::default();
+            comparison.add_namespace_changes(&recording, &Policy::builtin_in("/a/"), &policy);
+            render(&comparison, TrialView::Changes, OutputFormat::Table)
+        };
+        assert_eq!(shown(Policy::builtin_in("/a/")), "no recent client would notice a change\n");
+        let text = shown(Policy::builtin()).split_whitespace().collect::<Vec<_>>().join(" ");
+        assert!(text.ends_with("CN=a /a/ (none) no recent client would notice any other change"), "{text}");
     }
 
     #[test]

@@ -35,6 +35,7 @@ impl ActivePolicy {
     pub(crate) fn new(mut policy: Policy, metrics: &AdmissionMetrics, previous: Option<&ActivePolicy>) -> ActivePolicy {
         // The seed decides the flows. With a new one, each client would get a new account.
         policy.seed = previous.map_or_else(|| rand::rng().random(), |previous| previous.policy.seed);
+        metrics.show_policy(&policy);
         let identity_rules = IdentityRules::new(&policy);
         let levels = policy.effective_levels();
         let seats = |initial| Seats::new(&levels, GradientConfig { initial, ..GradientConfig::default() });

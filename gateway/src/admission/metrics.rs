@@ -27,6 +27,8 @@ pub(crate) struct AdmissionMetrics {
     pub(crate) recorded_seconds: IntGauge,
     pub(crate) policy_reloads: IntCounterVec,
     pub(crate) policy_is_current: IntGauge,
+    policy_info: IntGaugeVec,
+    pub(crate) rates_unshared: IntGauge,
 }
 
 impl AdmissionMetrics {
@@ -95,6 +97,17 @@ impl AdmissionMetrics {
                 "forebay_admission_policy_is_current",
                 "1 if the active policy matches the policy file, 0 if the file cannot be used.",
             )?,
+            policy_info: IntGaugeVec::new(
+                Opts::new(
+                    "forebay_admission_policy_info",
+                    "The name of the active policy, the digest of its file, and the prefix of --namespace.",
+                ),
+                &["name", "digest", "prefix"],
+            )?,
+            rates_unshared: IntGauge::new(
+                "forebay_admission_rates_unshared",
+                "1 if the upstream refuses the writes by which gateways divide the rates of `scope: Cluster`.",
+            )?,
         };
         registry.register(Box::new(metrics.refused.clone()))?;
         registry.register(Box::new(metrics.shadow_refused.clone()))?;
@@ -109,11 +122,21 @@ impl AdmissionMetrics {
         registry.register(Box::new(metrics.recorded_seconds.clone()))?;
         registry.register(Box::new(metrics.policy_reloads.clone()))?;
         registry.register(Box::new(metrics.policy_is_current.clone()))?;
+        registry.register(Box::new(metrics.policy_info.clone()))?;
+        registry.register(Box::new(metrics.rates_unshared.clone()))?;
         for outcome in ["loaded", "refused"] {
             metrics.policy_reloads.with_label_values(&[outcome]);
         }
         metrics.policy_is_current.set(1);
         Ok(metrics)
+    }
+
+    /// Shows which policy is active.
+    pub(super) fn show_policy(&self, policy: &Policy) {
+        let of_flag = policy.namespaces.first().filter(|_| policy.has_namespace_of_flag());
+        let prefix = of_flag.map(|namespace| namespace.prefix.escape_ascii().to_string()).unwrap_or_default();
+        self.policy_info.reset();
+        self.policy_info.with_label_values(&[&policy.name, &policy.digest, &prefix]).set(1);
     }
 
     /// The number of requests that a rule has refused.

@@ -134,6 +134,17 @@ fn parse(path: &Path, text: Result<String, PolicyError>, options: &PolicyOptions
     Ok(policy.with_namespace(prefix))
 }
 
+fn warn_of_moved_namespaces(old: &Policy, new: &Policy) {
+    let names = old.namespaces_moved_by(new);
+    if !names.is_empty() {
+        tracing::warn!(
+            names = names.join(","),
+            "these namespaces were removed or have another prefix; restart their clients, because keys, locks and open \
+             watch streams stay in the old place"
+        );
+    }
+}
+
 fn comparable(text: &Result<String, PolicyError>) -> Result<String, String> {
     text.as_ref().cloned().map_err(ToString::to_string)
 }
@@ -152,8 +163,10 @@ impl Admission {
         match reloaded {
             None => {}
             Some(Ok(policy)) => {
-                tracing::info!(policy = %file.path.display(), name = policy.name, "policy loaded");
-                warn_if_renamed(&self.0.active_policy.load().policy, &policy);
+                tracing::info!(policy = %file.path.display(), name = policy.name, digest = policy.digest, "policy loaded");
+                let previous = self.0.active_policy.load_full();
+                warn_if_renamed(&previous.policy, &policy);
+                warn_of_moved_namespaces(&previous.policy, &policy);
                 self.set_policy(policy);
                 metrics.policy_reloads.with_label_values(&["loaded"]).inc();
                 metrics.policy_is_current.set(1);

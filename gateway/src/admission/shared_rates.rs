@@ -45,6 +45,7 @@ impl Admission {
             let active_policy = self.0.active_policy.load_full();
             let policy = &active_policy.policy;
             if !has_shares(policy) {
+                self.0.metrics.rates_unshared.set(0);
                 continue;
             }
             let demands = demands(policy, &self.0.accounts.lock().take_demand());
@@ -58,6 +59,7 @@ impl Admission {
                 );
             }
             is_denied = denied.is_some();
+            self.0.metrics.rates_unshared.set(i64::from(is_denied && reached.elapsed() > TTL));
             match exchanged {
                 Ok(Ok(all)) => {
                     (gateways, reached) = (all.len() as u64, Instant::now());

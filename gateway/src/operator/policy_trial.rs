@@ -64,10 +64,12 @@ impl Admission {
         let admission = self.clone();
         let active_policy = self.0.active_policy.load_full();
         let mut notes = unrecorded_names(&active_policy.identity_rules, &policy);
-        if active_policy.policy.has_namespace_of_flag() {
+        let has_flag = active_policy.policy.has_namespace_of_flag();
+        let changes_namespaces = !has_flag && policy.namespaces != active_policy.policy.namespaces;
+        if has_flag {
             let note = "namespaces: the gateway has --namespace, so it would refuse this file";
             notes.extend((!policy.namespaces.is_empty()).then(|| note.to_owned()));
-        } else if policy.namespaces != active_policy.policy.namespaces {
+        } else if changes_namespaces {
             notes.push("namespaces: the recorded keys have the prefixes of the active policy".to_owned());
         }
         let mut quotas = policy.quotas.clone();
@@ -111,6 +113,9 @@ impl Admission {
             notes.extend(recording.forget_untrusted_names(&policy));
             let treatments = replay::replay(began, &recording, &policy, quotas, &stop)?;
             let mut comparison = PolicyComparison::new(&recording, &policy, &treatments);
+            if changes_namespaces {
+                comparison.add_namespace_changes(&recording, &active_policy.policy, &policy);
+            }
             comparison.notes.splice(..0, notes);
             Some(comparison)
         });

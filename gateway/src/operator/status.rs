@@ -96,6 +96,7 @@ impl AdmissionState {
         let levels: Vec<Value> = levels.collect();
         json!({
             "name": policy.name,
+            "digest": policy.digest,
             "current": self.metrics.policy_is_current.get() == 1,
             "recordedSeconds": self.reporter.recorder.covered(now()).as_secs_f64(),
             "rules": rules,

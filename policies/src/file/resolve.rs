@@ -5,6 +5,8 @@ use std::{
     time::Duration,
 };
 
+use sha2::{Digest as _, Sha256};
+
 use super::{
     Allowed, Document, LevelSpec, NamespaceSpec, QuotaSpec, RuleSpec, builtin_rules,
     document::{CATCH_ALL, EXEMPT},
@@ -34,6 +36,7 @@ pub(super) fn policy(document: &Document) -> Policy {
     rules.push(builtin_rules::last_rule(level(CATCH_ALL)));
     Policy {
         name: document.metadata.as_ref().map_or_else(String::new, |metadata| metadata.name.clone()),
+        digest: digest(document),
         identity: spec.identity.clone().unwrap_or_else(default_identity),
         trusted_peers: spec.trusted_peers.clone(),
         rules,
@@ -42,6 +45,12 @@ pub(super) fn policy(document: &Document) -> Policy {
         namespaces: spec.namespaces.iter().map(NamespaceSpec::resolve).collect(),
         seed: 0,
     }
+}
+
+/// The first twelve hex digits of the SHA-256 hash of the document as JSON.
+fn digest(document: &Document) -> String {
+    let json = serde_json::to_vec(document).expect("invariant: a document is JSON");
+    Sha256::digest(json)[..6].iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 /// The default for a level that the file does not define. It queues as many requests as the built-in policy does,

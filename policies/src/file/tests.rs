@@ -288,6 +288,25 @@ fn invalid_values_are_reported_with_their_position() {
 }
 
 #[test]
+fn the_digest_follows_the_content_and_not_the_layout() {
+    let digest = |text: &str| load(&spec(text)).expect("valid").policy.digest;
+    let first = digest("  builtInRates: {logins: 30/s}");
+    assert_eq!(first, digest("  # For the fleet.\n  builtInRates:\n    logins: '30/s'\n"));
+    assert_ne!(first, digest("  builtInRates: {logins: 31/s}"));
+}
+
+#[test]
+fn namespaces_that_are_removed_or_get_another_prefix_have_moved() {
+    let policy = |list: &[(&str, &str)]| {
+        let entry = |(name, prefix): &(_, _)| format!("{{name: {name}, subjects: [CN={name}], prefix: {prefix}}}");
+        let entries: Vec<String> = list.iter().map(entry).collect();
+        load(&spec(&format!("  namespaces: [{}]", entries.join(", ")))).expect("valid").policy
+    };
+    let old = policy(&[("a", "/a/"), ("b", "/b/"), ("c", "/c/")]);
+    assert_eq!(old.namespaces_moved_by(&policy(&[("d", "/d/"), ("b", "/x/"), ("a", "/a/")])), ["b", "c"]);
+}
+
+#[test]
 fn a_built_in_rate_cannot_be_lowered() {
     assert!(load(&spec("  builtInRates: {logins: 1200/m, locks: 1k/s}")).is_ok());
     let found = errors(&spec("  builtInRates: {logins: 1199/m, locks: 999/s}"));

@@ -2,7 +2,7 @@
 
 use std::{
     cmp::{Ordering, Reverse},
-    collections::{BTreeMap, HashMap, HashSet},
+    collections::{BTreeMap, BTreeSet, HashMap, HashSet},
     time::Duration,
 };
 
@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{PredictedRefusal, PredictedTreatment, notes::notes};
 use crate::{
-    Limit, Mode, Policy, Recording, Rpc, Rule, RuleId, prefix,
+    Limit, Mode, Namespace, Policy, Recording, Rpc, Rule, RuleId, prefix,
     recording::{RecordedOutcome, RecordedRequest},
 };
 
@@ -50,8 +50,19 @@ pub struct PolicyComparison {
     pub refusals: Vec<RefusalComparison>,
     /// The traffic that another rule would handle, or that is refused by one of the policies.
     pub changes: Vec<TrafficComparison>,
+    /// The clients that would see other keys.
+    pub namespace_changes: Vec<NamespaceChange>,
     /// Parts of the policy that were not predicted.
     pub notes: Vec<String>,
+}
+
+/// A client whose namespace has another prefix under the new policy. Without a namespace, the prefix is empty.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct NamespaceChange {
+    pub client: String,
+    pub prefix_now: String,
+    pub prefix_then: String,
 }
 
 /// The refusals of one client, method and prefix by one rule or quota, for one reason.
@@ -213,6 +224,26 @@ impl PolicyComparison {
         comparison.add_refusals(recording, &clients, refusals);
         comparison.add_traffic(policy, &clients, traffic);
         comparison
+    }
+
+    /// Adds the recorded clients to which `policy` gives other keys than `active` does.
+    pub fn add_namespace_changes(&mut self, recording: &Recording, active: &Policy, policy: &Policy) {
+        let about_keys = recording.shapes.iter().filter(|shape| !Namespace::is_shared(shape.rpc));
+        let clients: HashSet<_> = about_keys.map(|shape| &shape.client).collect();
+        let changes = clients.into_iter().filter_map(|client| {
+            let [prefix_now, prefix_then] = [active, policy].map(|policy| {
+                policy
+                    .namespace(client)
+                    .map(|namespace| namespace.prefix.escape_ascii().to_string())
+                    .unwrap_or_default()
+            });
+            let client = client.name(&policy.identity).to_string();
+            (prefix_now != prefix_then).then_some(NamespaceChange { client, prefix_now, prefix_then })
+        });
+        self.namespace_changes = changes.collect::<BTreeSet<_>>().into_iter().collect();
+        if let Some(more) = cut(&mut self.namespace_changes, |row| &row.client) {
+            self.notes.push(format!("{more} more clients with another namespace are left out"));
+        }
     }
 
     fn add_refusals(

@@ -22,7 +22,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-pub use comparison::{PolicyComparison, RefusalComparison, TrafficComparison};
+pub use comparison::{NamespaceChange, PolicyComparison, RefusalComparison, TrafficComparison};
 pub use quotas::ReplayedQuotas;
 
 use crate::{

@@ -1,4 +1,4 @@
-//! Checks of gateways and their clients: mirrors, load, policies and quotas.
+//! Checks of gateways and their clients: mirrors, load and quotas.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -67,7 +67,7 @@ pub(super) fn quotas(facts: &Facts) -> Option<Finding> {
 }
 
 /// Returns true for `forebay server`, which has no operator API.
-fn is_member_alone(endpoint: &Endpoint) -> bool {
+pub(super) fn is_member_alone(endpoint: &Endpoint) -> bool {
     endpoint.is_forebay_member() && !endpoint.has_metric("forebay_admission_seats")
 }
 
@@ -145,7 +145,7 @@ fn fullest_quota(facts: &Facts) -> Option<Finding> {
 }
 
 /// Returns the command for querying a gateway that requires an admin token, or another one than was given.
-fn as_operator(facts: &Facts) -> Option<String> {
+pub(super) fn as_operator(facts: &Facts) -> Option<String> {
     let endpoint = facts.endpoints.iter().find(|endpoint| endpoint.is_withheld)?;
     let token = r#"FOREBAY_ADMIN_TOKEN="$(printf 'admin token: ' >&2; read -r token; echo "$token")""#;
     Some(format!("{token} {}", facts.access.doctor(&endpoint.url)))
@@ -187,57 +187,4 @@ fn load_at(facts: &Facts, endpoint: &Endpoint, top: &serde_json::Value) -> Findi
         return warn("load", evidence, facts.access.observe(&tap, "top", &endpoint.url));
     }
     pass("load", evidence)
-}
-
-/// Checks the given policy file, and the policies that the endpoints use.
-pub(super) fn policy(facts: &Facts) -> Vec<Finding> {
-    let stale = stale_policy(facts);
-    let Some((path, problems, status)) = &facts.policy else {
-        return vec![stale.unwrap_or_else(|| active_policy(facts))];
-    };
-    let path = path.display().to_string();
-    let check = format!("forebay policy check {}", shell(&path));
-    let file = match (status, problems) {
-        (0, 0) => return vec![stale.unwrap_or_else(|| pass("policy", format!("{path} is good")))],
-        (0, warnings) => warn("policy", format!("{path} has {warnings} warnings"), check),
-        _ => fail("policy", format!("{path} has {problems} errors"), check),
-    };
-    [file].into_iter().chain(stale).collect()
-}
-
-fn stale_policy(facts: &Facts) -> Option<Finding> {
-    let is_stale = |endpoint: &&Endpoint| {
-        let current = endpoint.page.as_ref().and_then(|page| page.sum("forebay_admission_policy_is_current"));
-        current == Some(0.0) || endpoint.policy.as_ref().is_some_and(|policy| policy["current"] == false)
-    };
-    let endpoint = facts.endpoints.iter().find(is_stale)?;
-    let (other_cause, next) = match is_member_alone(endpoint) {
-        true => {
-            (", or the cluster has other quotas", facts.access.metrics(&endpoint.url, "^forebay_admission_policy_"))
-        }
-        false => ("", facts.access.observe("policy status", "policy", &endpoint.url)),
-    };
-    let url = &endpoint.url;
-    let evidence =
-        format!("{url} still uses an older policy: its policy file is invalid{other_cause}. Its log says why");
-    Some(warn("policy", evidence, next))
-}
-
-fn active_policy(facts: &Facts) -> Finding {
-    let in_force = facts.endpoints.iter().find_map(|endpoint| Some((endpoint, endpoint.policy.as_ref()?)));
-    match (in_force, as_operator(facts)) {
-        (None, Some(next)) => skip("policy", "the gateway shows its active policy only to the operator", next),
-        (None, None) => {
-            skip("policy", "no policy file was given, and no endpoint is a local gateway", "forebay policy default")
-        }
-        (Some((_, policy)), _) => {
-            let name = policy["name"].as_str().filter(|name| !name.is_empty()).unwrap_or("a policy without a name");
-            let rules = policy["rules"].as_array().map_or(&[][..], Vec::as_slice);
-            let shadowed = match rules.iter().filter(|rule| rule["mode"] == "Shadow").count() {
-                0 => String::new(),
-                count => format!(", {count} in Shadow mode"),
-            };
-            pass("policy", format!("{name} is active, {} rules{shadowed}", rules.len()))
-        }
-    }
 }

@@ -2,6 +2,7 @@
 
 mod clients;
 mod members;
+mod policies;
 mod resources;
 
 use std::{path::PathBuf, time::SystemTime};

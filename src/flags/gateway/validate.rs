@@ -47,12 +47,12 @@ pub(super) fn validate(s: GatewaySettings) -> Result<GatewayConfig, Vec<Problem>
     for text in given {
         match endpoint(text, s.tls.implies_upstream_tls(), &s.listen_client_urls) {
             Ok(endpoint) if !endpoints.iter().any(|known| is_same_endpoint(known, &endpoint)) => {
-                endpoints.push(endpoint)
+                endpoints.push(endpoint);
             }
             // etcd's proxy accepts duplicates.
             Ok(_) if s.serves_as_proxy => {}
             Ok(_) => {
-                problems.push(Problem::new(format!("endpoint {text} is given twice")).hint("remove the duplicate"))
+                problems.push(Problem::new(format!("endpoint {text} is given twice")).hint("remove the duplicate"));
             }
             Err(problem) => problems.push(problem),
         }

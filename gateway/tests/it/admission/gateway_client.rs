@@ -70,6 +70,27 @@ impl Service for AuthUpstream {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_gateway_that_may_not_write_its_share_says_so_until_no_rule_needs_one() {
+    let rule = "  flowRules: [{name: r, matchingPrecedence: 1, match: {}, total: {requests: 9/s}, scope: Cluster}]\n";
+    let admission = AdmissionConfig { policy: policy(rule), ..AdmissionConfig::default() };
+    let (gateway, registry) = local_gateway(&Config { admission, ..Config::default() }, AuthUpstream::default());
+    let after = async |seconds| {
+        time::sleep(Duration::from_secs(seconds)).await;
+        let gauge = registry.gather().into_iter().find(|family| family.name() == "forebay_admission_rates_unshared");
+        gauge.unwrap().get_metric()[0].get_gauge().get_value()
+    };
+    let observed = async {
+        let (early, late) = (after(5).await, after(20).await);
+        gateway.admission().set_policy(policy("  flowRules: []\n"));
+        [early, late, after(5).await]
+    };
+    tokio::select! {
+        () = gateway.run(None) => panic!("the gateway ended"),
+        observed = observed => assert_eq!(observed, [0.0, 1.0, 0.0]),
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn only_the_gateways_own_calls_use_its_user() {
     let upstream = AuthUpstream::default();
     let spec = "
