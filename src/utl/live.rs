@@ -119,7 +119,9 @@ impl ConnectionSettings {
             let mut limit = SNAPSHOT_START_TIMEOUT;
             let next = async || {
                 let piece = tokio::time::timeout(std::mem::replace(&mut limit, TIMEOUT), pieces.message()).await;
-                anyhow::Ok(piece.context("timed out waiting for snapshot data from the member")??)
+                anyhow::Ok(
+                    piece.context("timed out waiting for snapshot data from the member; it may be defragmenting")??,
+                )
             };
             Ok(snapshot::save(path, next, |_, _| {}).await?)
         })

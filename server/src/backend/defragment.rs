@@ -7,8 +7,8 @@ use tonic::Status;
 
 use super::{Backend, unknown};
 
-/// A copy is not repeated at once for less than this part of the file.
-const GAIN_MIN_PART: u64 = 50;
+/// A copy is not repeated at once for fewer free bytes. With large values, a new copy has some megabytes itself.
+const GAIN_MIN: u64 = 8 << 20;
 
 #[derive(Debug, Default)]
 pub(super) struct Defragmentations {
@@ -35,7 +35,7 @@ impl Backend {
         self.flush()?;
         let db = self.db();
         if last_ended.is_some_and(|ended| ended > requested)
-            && db.size().saturating_sub(db.size_of_content()) <= (db.size() / GAIN_MIN_PART).max(1 << 20)
+            && db.size().saturating_sub(db.size_of_content()) <= GAIN_MIN
         {
             return Ok(());
         }

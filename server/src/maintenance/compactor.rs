@@ -5,7 +5,7 @@
 //! at a time.
 
 use std::{
-    cell::{Cell, RefCell},
+    cell::RefCell,
     collections::VecDeque,
     panic::{AssertUnwindSafe, catch_unwind},
     sync::{
@@ -25,7 +25,7 @@ use forebay_storage::{
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use super::{memory::MemoryLimit, shrink::FileUsage};
+use super::{memory::MemoryLimit, shrink::Shrinker};
 use crate::{
     backend::{Backend, BackendOp},
     metrics::CompactionMetrics,
@@ -121,8 +121,7 @@ impl Compactor {
             waiting: VecDeque::new(),
             current: None,
             backlog: compactor.backlog.clone(),
-            last_removed_bytes: 0,
-            file_usage: None,
+            shrinker: Shrinker::default(),
             keyspace,
             quotas,
             backend,
@@ -157,7 +156,7 @@ fn run(mut compaction: Compaction, pace: &CompactionPace, release_memory: fn()) 
             true => compaction.scheduled.recv_timeout(pace.next_pause()),
             false => {
                 release_memory();
-                compaction.scheduled.recv().map_err(|_| RecvTimeoutError::Disconnected)
+                compaction.scheduled.recv_timeout(compaction.shrinker.retry_after())
             }
         };
         match another {
@@ -175,10 +174,7 @@ pub(crate) struct Compaction {
     waiting: VecDeque<CompactionRequest>,
     current: Option<RunningCompaction>,
     backlog: CompactionBacklog,
-    /// The bytes of keys and values that the last finished compaction has removed.
-    last_removed_bytes: u64,
-    /// The state of the file after a compaction, until [`Compaction::shrink_file`] has seen it.
-    file_usage: Option<FileUsage>,
+    shrinker: Shrinker,
     keyspace: Arc<Mutex<Keyspace>>,
     quotas: Arc<Quotas>,
     backend: Arc<Backend>,
@@ -265,44 +261,21 @@ impl Compaction {
             "finished scheduled compaction"
         );
         let _ = current.done.send(());
-        let churn = std::mem::replace(&mut self.last_removed_bytes, current.removed_bytes).min(current.removed_bytes);
-        // A running backup keeps the removed pages in use, but a copy leaves them out.
-        self.file_usage = Some(FileUsage { size: db.size(), in_use: db.size_of_content(), churn });
+        self.shrinker.compacted(current.removed_bytes);
     }
 
-    /// Shrinks a fragmented file. This rewrites at most a few times its free space. It gives way to work that cannot
-    /// wait, and the next compaction tries again.
+    /// Shrinks the file between two compactions, if that is due.
     fn shrink_file(&mut self, memory: &MemoryLimit) {
-        let Some(usage) = self.file_usage.take().filter(|usage| usage.is_fragmented()) else { return };
-        let (reserve, db) = (&self.backend.reserve, self.backend.db());
-        if reserve.db_space(db).is_some_and(|disk| !usage.can_be_copied(disk)) {
-            tracing::info!(
-                usage.size,
-                usage.in_use,
-                "the db file keeps its size, because the disk has no room for a copy"
-            );
+        if self.current.is_some() {
             return;
         }
-        let disk_guard = reserve.copy_guard(db);
-        let (waiting, urgent_work) = (RefCell::new(&mut self.waiting), Cell::new(None));
-        let obstacle = || {
+        let waiting = RefCell::new(&mut self.waiting);
+        self.shrinker.run(&self.backend, &|| {
             let mut waiting = waiting.borrow_mut();
             waiting.extend(self.scheduled.try_iter());
-            // Other compactions wait, because frequent ones would never let a copy end.
-            let is_awaited = waiting.iter().any(|request| !request.done.is_closed() || memory.needs_compaction());
-            let for_raft = self.backend.is_claimed_by_raft().then_some("raft needs the file for a snapshot");
-            urgent_work.set(for_raft.or(is_awaited.then_some("another compaction is urgent")));
-            let for_writers = || self.backend.is_half_full().then_some("it would block writers");
-            urgent_work.get().or_else(for_writers).or_else(&disk_guard)
-        };
-        tracing::info!(usage.size, usage.in_use, "releasing the free space of the db file");
-        match (self.backend.defragment(Instant::now(), &obstacle), urgent_work.get()) {
-            (Ok(()), _) => {}
-            (Err(_), Some(reason)) => tracing::info!(reason, "the db file keeps its size until the next compaction"),
-            (Err(status), None) => {
-                tracing::warn!(error = status.message(), "cannot release the free space of the db file");
-            }
-        }
+            // Only the client of a physical compaction waits for its end.
+            waiting.iter().any(|request| !request.done.is_closed() || memory.needs_compaction())
+        });
     }
 }
 

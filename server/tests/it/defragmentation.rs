@@ -1,6 +1,9 @@
 //! What happens to other work while a member copies its db file.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
 use forebay_proto::etcdserverpb::*;
 use tokio::time;
@@ -8,25 +11,26 @@ use tonic::Code;
 
 use crate::{
     disk::TestDisk,
-    support::{Node, compaction, eventually, put},
+    support::{Node, compaction, eventually, get, put},
 };
 
 /// The time that a call gets to reach the place where it waits.
 const ARRIVAL: Duration = Duration::from_millis(300);
 
-/// Starts a member with 20 MB of keys, and 50 MB of history up to revision 60.
+/// Starts a member with 40 MB of keys, and 50 MB of history up to revision 60.
 async fn fragmented_member() -> (Node, Arc<TestDisk>) {
     let disk = Arc::new(TestDisk::default());
     let node = Node::on_disk(disk.clone()).await;
-    for n in 0..70 {
+    for n in 0..90 {
         node.put(put(&format!("k{}", n.max(50)), &"v".repeat(1_000_000))).await.unwrap();
     }
     node.hash(HashRequest {}).await.unwrap();
     (node, disk)
 }
 
-async fn copy_begins(node: &Node) {
-    eventually("a copy begins", async || node.metric("etcd_disk_defrag_inflight") > 0.0).await;
+async fn copy_begins(node: &Node, disk: &TestDisk) {
+    let is_waiting = async || node.metric("etcd_disk_defrag_inflight") > 0.0 && disk.is_blocked.load(Ordering::Relaxed);
+    eventually("a copy begins", is_waiting).await;
 }
 
 #[tokio::test]
@@ -36,7 +40,7 @@ async fn the_wait_for_a_copy_does_not_count_against_the_client_of_a_snapshot() {
     let blocked = disk.creating.lock().await;
     let defragmenting = node.open("/etcdserverpb.Maintenance/Defragment").await;
     defragmenting.send(&DefragmentRequest {});
-    copy_begins(&node).await;
+    copy_begins(&node, &disk).await;
     // The snapshot must include this, so it waits for the file.
     node.put(put("k", "v")).await.unwrap();
     let saving = node.open("/etcdserverpb.Maintenance/Snapshot").await;
@@ -55,7 +59,7 @@ async fn defragmentations_share_a_running_copy_and_leave_room_for_a_hash() {
     let (node, disk) = fragmented_member().await;
     let blocked = disk.creating.lock().await;
     node.compact(compaction(60)).await.unwrap();
-    copy_begins(&node).await;
+    copy_begins(&node, &disk).await;
     let meanwhile = async {
         time::sleep(ARRIVAL).await;
         node.hash_kv(HashKvRequest::default()).await.unwrap();
@@ -65,7 +69,7 @@ async fn defragmentations_share_a_running_copy_and_leave_room_for_a_hash() {
         tokio::join!(node.defragment(DefragmentRequest {}), node.defragment(DefragmentRequest {}), meanwhile);
     assert!(first.is_ok() && second.is_ok(), "{first:?}, {second:?}");
     assert_eq!(node.metric("etcd_disk_backend_defrag_duration_seconds"), 1.0);
-    assert!(node.status(StatusRequest {}).await.unwrap().db_size < 30 << 20);
+    assert!(node.status(StatusRequest {}).await.unwrap().db_size < 55 << 20);
 }
 
 #[tokio::test]
@@ -74,14 +78,15 @@ async fn the_copy_after_a_compaction_gives_way_to_a_physical_one_and_is_repeated
     let size = async || node.status(StatusRequest {}).await.unwrap().db_size;
     let blocked = disk.creating.lock().await;
     node.compact(compaction(60)).await.unwrap();
-    copy_begins(&node).await;
+    copy_begins(&node, &disk).await;
     let only_the_first_copy_goes_on = async {
-        time::sleep(ARRIVAL).await;
+        let is_compacted = async || node.range(RangeRequest { revision: 60, ..get("k50") }).await.is_err();
+        eventually("the second compaction is applied", is_compacted).await;
         drop(blocked);
         disk.creating.lock().await
     };
     let (compacted, blocked) = tokio::join!(node.compact(compaction(61)), only_the_first_copy_goes_on);
-    assert!(compacted.is_ok() && size().await > 60 << 20, "{compacted:?}");
+    assert!(compacted.is_ok() && size().await > 80 << 20, "{compacted:?}");
     drop(blocked);
-    eventually("the file shrinks", async || size().await < 30 << 20).await;
+    eventually("the file shrinks", async || size().await < 55 << 20).await;
 }

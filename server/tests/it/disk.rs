@@ -16,6 +16,8 @@ pub struct TestDisk {
     pub is_tight: AtomicBool,
     /// No file is created while this is locked.
     pub creating: tokio::sync::Mutex<()>,
+    /// Set while a thread waits for `creating`.
+    pub is_blocked: AtomicBool,
 }
 
 impl Disk for TestDisk {
@@ -24,7 +26,11 @@ impl Disk for TestDisk {
     }
 
     fn create(&self, path: &Path) -> io::Result<Box<dyn DiskFile>> {
-        drop(futures::executor::block_on(self.creating.lock()));
+        if self.creating.try_lock().is_err() {
+            self.is_blocked.store(true, Ordering::Relaxed);
+            drop(self.creating.blocking_lock());
+            self.is_blocked.store(false, Ordering::Relaxed);
+        }
         OsDisk.create(path)
     }
 
