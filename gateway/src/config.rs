@@ -13,7 +13,7 @@ pub struct Config {
     /// Client URLs of this gateway. If set, MemberList answers with them instead of the members' own URLs, so that
     /// clients that follow the member list stay behind the gateway.
     pub advertise_client_urls: Vec<String>,
-    /// True if MemberList must not show the members' own URLs while the policy has namespaces, even without
+    /// True if MemberList must not show the members' own URLs to clients with a namespace, even without
     /// [`Config::advertise_client_urls`].
     pub hides_member_urls: bool,
     /// How the gateway takes its endpoints from the member list. `None` means never.

@@ -13,7 +13,8 @@ use crate::{
 #[derive(Clone, Debug, PartialEq)]
 pub struct Policy {
     pub name: String,
-    /// Identifies the content of the file, without its comments and layout. Empty for the built-in policy.
+    /// Identifies the content of the file, without its comments and layout. Empty for the built-in policy. Ends with
+    /// `-shadow` after [`Policy::shadowed`].
     pub digest: String,
     /// The sources of clients' names. The first one with a value is used.
     pub identity: Vec<IdentitySource>,
@@ -367,6 +368,7 @@ impl Policy {
     pub fn shadowed(mut self) -> Policy {
         self.rules.iter_mut().filter(|rule| !rule.is_ours()).for_each(|rule| rule.mode = Mode::Shadow);
         self.quotas.iter_mut().for_each(|quota| quota.mode = Mode::Shadow);
+        self.digest.push_str("-shadow");
         self
     }
 }

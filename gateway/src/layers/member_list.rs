@@ -3,8 +3,8 @@
 //! Clients that follow the list (clientv3's AutoSync, `etcdctl member list`) would otherwise bypass the gateway. The
 //! rest of the response keeps its bytes, including fields of later etcd releases.
 //!
-//! Past the gateway, a client would also leave its namespace. So a gateway that has namespaces and does not know its
-//! own URL lists the one that the client has called.
+//! Past the gateway, a client would also leave its namespace. So if the gateway does not know its own URL, such a client
+//! gets the one that it has called.
 //!
 //! A tool that must reach each member, such as `ctl defrag --cluster`, asks for the unchanged list with
 //! [`MEMBER_URLS_KEY`].
@@ -23,10 +23,14 @@ use prost::{
     DecodeError,
     encoding::{self, DecodeContext, WireType},
 };
+use tonic::Status;
 
 use crate::{
     registration::ClientUrls,
-    request::call::{Call, CallFailure, Handler, SkippableLayer},
+    request::{
+        admitted::AdmittedRequest,
+        call::{Call, CallFailure, Handler, SkippableLayer},
+    },
     response,
 };
 
@@ -34,6 +38,8 @@ use crate::{
 const MEMBERS: u32 = 2;
 /// The field `clientURLs` of `Member`.
 const CLIENT_URLS: u32 = 4;
+
+const NO_URL: &str = "forebay: the gateway does not know its URL for the member list; set --advertise-client-urls";
 
 /// Layer that rewrites responses of MemberList.
 #[derive(Debug)]
@@ -51,16 +57,28 @@ impl<S> MemberListLayer<S> {
     }
 
     /// Returns the URLs that replace those of the members, or `None` if the response stays unchanged.
-    fn urls_for(&self, call: &Call) -> Option<Arc<Vec<String>>> {
+    fn urls_for(&self, call: &Call) -> Result<Option<Arc<Vec<String>>>, Status> {
         if call.request.headers().contains_key(MEMBER_URLS_KEY) {
-            return None;
+            return Ok(None);
         }
-        let known = Some(self.client_urls.load_full()).filter(|urls| !urls.is_empty());
-        let has_namespaces = call.admitted.as_ref().is_some_and(|call| !call.policy.policy.namespaces.is_empty());
-        known.or_else(|| {
-            (self.hides_member_urls && has_namespaces).then(|| Arc::new(Vec::from_iter(called_url(&call.request))))
-        })
+        let known = self.client_urls.load_full();
+        if !known.is_empty() {
+            return Ok(Some(known));
+        }
+        if !self.hides_member_urls || !call.admitted.as_deref().is_some_and(may_be_confined) {
+            return Ok(None);
+        }
+        // Go's client keeps its endpoints after an error. After a list without URLs, it would have none.
+        let called = called_url(&call.request).ok_or_else(|| Status::failed_precondition(NO_URL))?;
+        Ok(Some(Arc::new(vec![called])))
     }
+}
+
+/// Returns true if the client has a namespace, or may have one. A member list does not wait for the user of a token.
+fn may_be_confined(admitted: &AdmittedRequest) -> bool {
+    let (policy, client) = (&admitted.policy.policy, &admitted.client);
+    let has_unknown_user = admitted.token.is_some() && client.user.is_none();
+    policy.namespace(client).is_some() || has_unknown_user && policy.namespace_depends_on_user(client)
 }
 
 /// Returns the URL that the client has called. A name without a port is mostly one that a proxy has put in its place.
@@ -86,7 +104,7 @@ impl<S: Handler> SkippableLayer for MemberListLayer<S> {
 impl<S: Handler> Handler for MemberListLayer<S> {
     /// Must get only MemberList calls. `stack.rs` takes all other calls past this layer.
     async fn handle(&self, call: Box<Call>) -> Result<Box<Response>, CallFailure> {
-        let client_urls = self.urls_for(&call);
+        let client_urls = self.urls_for(&call).map_err(CallFailure::Refused)?;
         let response = self.inner.handle(call).await?;
         let Some(client_urls) = client_urls else { return Ok(response) };
         let replace_urls = async |list| rewrite(list, &client_urls).map_err(|error| CallFailure::Broken(error.into()));

@@ -187,18 +187,20 @@ async fn b43_the_member_list_leads_no_client_out_of_its_namespace() {
             sent.headers_mut().insert("x-forwarded-host", host.parse().unwrap());
         }
         let answer = call(&gateway.api(), sent).await;
-        MemberListResponse::decode(answer.messages[0].clone()).unwrap().members[0].client_ur_ls.join(",")
+        let Some(list) = answer.messages.first() else { return format!("code {}", answer.status().0) };
+        MemberListResponse::decode(list.clone()).unwrap().members[0].client_ur_ls.join(",")
     };
+    let of_others = crate::admission::policy("  namespaces: [{name: b, subjects: [CN=b], prefix: /b/}]\n");
     for (uri, host, url) in [
         ("http://front:1", None, "http://front:1"),
         ("https://[::1]:1", None, "https://[::1]:1"),
         ("", Some("front:2"), "http://front:2"),
-        ("http://nginx-upstream", None, ""),
-        ("", None, ""),
+        ("http://nginx-upstream", None, "code 9"),
+        ("", None, "code 9"),
     ] {
         assert_eq!(listed(Policy::builtin_in("/a/"), true, uri, host).await, url);
         assert_eq!(listed(Policy::builtin_in("/a/"), false, uri, host).await, "http://m:2379");
-        assert_eq!(listed(Policy::builtin(), true, uri, host).await, "http://m:2379");
+        assert_eq!(listed(of_others.clone(), true, uri, host).await, "http://m:2379");
     }
 }
 

@@ -47,9 +47,15 @@ pub(super) fn policy(document: &Document) -> Policy {
     }
 }
 
-/// The first twelve hex digits of the SHA-256 hash of the document as JSON.
+/// The first twelve hex digits of the SHA-256 hash of the document as JSON. It leaves out the order of entries where
+/// that has no meaning, and `apiVersion` and `spec.mode`, whose effect is filled in by now.
 fn digest(document: &Document) -> String {
-    let json = serde_json::to_vec(document).expect("invariant: a document is JSON");
+    let mut spec = document.spec.clone();
+    spec.priority_levels.sort_by(|a, b| a.name.cmp(&b.name));
+    spec.flow_rules.sort_by_key(|rule| rule.matching_precedence);
+    spec.quotas.sort_by(|a, b| a.name.cmp(&b.name));
+    spec.mode = None;
+    let json = serde_json::to_vec(&(&document.metadata, spec)).expect("invariant: a document is JSON");
     Sha256::digest(json)[..6].iter().map(|byte| format!("{byte:02x}")).collect()
 }
 

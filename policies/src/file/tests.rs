@@ -293,6 +293,17 @@ fn the_digest_follows_the_content_and_not_the_layout() {
     let first = digest("  builtInRates: {logins: 30/s}");
     assert_eq!(first, digest("  # For the fleet.\n  builtInRates:\n    logins: '30/s'\n"));
     assert_ne!(first, digest("  builtInRates: {logins: 31/s}"));
+
+    let quotas = |version: &str, mode: &str, names: [&str; 2]| {
+        let quotas = names.map(|name| format!("{{name: {name}, prefix: /{name}/, hard: {{objects: 1}}}}")).join(", ");
+        let text =
+            format!("apiVersion: forebay.dev/{version}\nkind: TrafficPolicy\nspec: {{{mode}quotas: [{quotas}]}}");
+        load(&text).expect("valid").policy
+    };
+    let enforced = quotas("v1alpha1", "", ["a", "b"]);
+    assert_eq!(enforced.digest, quotas("v1beta1", "mode: Enforce, ", ["b", "a"]).digest);
+    assert_ne!(enforced.digest, quotas("v1beta1", "", ["a", "b"]).digest);
+    assert_ne!(enforced.digest, enforced.clone().shadowed().digest);
 }
 
 #[test]
