@@ -65,6 +65,8 @@ use crate::{
 /// Pause before the mirror is built again. It doubles each time, up to `PAUSE_MAX`.
 const PAUSE: Duration = Duration::from_millis(100);
 const PAUSE_MAX: Duration = Duration::from_secs(5);
+/// How long another gateway may keep the directory. One that stops ends within this time.
+const LOCK_WAIT_MAX: Duration = Duration::from_secs(8);
 /// Pause after an error that only an operator can fix.
 const PAUSE_MISCONFIGURED: Duration = Duration::from_secs(5);
 /// Pause after a limit of the upstream has refused the mirror. Each attempt costs a list.
@@ -156,10 +158,7 @@ impl MirrorFeed {
 
     /// Keeps the mirror filled until the future is dropped.
     pub(super) async fn run(mut self) {
-        if let Err(error) = self.open_dir().await {
-            let dir = self.config.dir.as_ref().map(|dir| tracing::field::display(dir.display()));
-            tracing::warn!(%error, dir, "cannot load the mirror from its file");
-        }
+        self.load_file().await;
         let (mut pause, mut last_reason, mut warned_at) = (PAUSE, "", Instant::now());
         loop {
             let began = Instant::now();
@@ -232,6 +231,9 @@ impl MirrorFeed {
                     self.pause_without_mirror(PAUSE_TOO_LARGE).await;
                     // The disk may have room again.
                     self.file_failures = self.file_failures.saturating_sub(1);
+                    if self.dir.is_none() {
+                        self.load_file().await;
+                    }
                     continue;
                 }
                 _ => {}
@@ -325,6 +327,18 @@ impl MirrorFeed {
             self.file_failures = 0;
         }
         (true, end)
+    }
+
+    /// Opens the directory. A gateway that this one replaces may still have it while it drains.
+    async fn load_file(&mut self) {
+        let began = Instant::now();
+        while let Err(error) = self.open_dir().await {
+            if !matches!(error, FileError::Locked) || began.elapsed() >= LOCK_WAIT_MAX {
+                let dir = self.config.dir.as_ref().map(|dir| tracing::field::display(dir.display()));
+                return tracing::warn!(%error, dir, "cannot load the mirror from its file");
+            }
+            time::sleep(PAUSE).await;
+        }
     }
 
     /// Locks the directory, and reads the mirror that an earlier process has left there.

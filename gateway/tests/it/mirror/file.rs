@@ -216,6 +216,20 @@ async fn a_file_of_a_release_without_checksums_is_resumed() {
 }
 
 #[tokio::test]
+async fn a_gateway_resumes_from_the_file_of_one_that_is_still_stopping() {
+    let (setup, dir) = filled().await;
+    let etcd = stop(setup, dir.path()).await;
+    let predecessor = fs::File::open(dir.path()).unwrap();
+    predecessor.lock().unwrap();
+    let ends = async {
+        sleep(Duration::from_millis(500)).await;
+        drop(predecessor);
+    };
+    let (setup, ()) = tokio::join!(start(&etcd, dir.path()), ends);
+    assert_eq!(setup.metric("forebay_mirror_resumes_total", ""), 1.0);
+}
+
+#[tokio::test]
 async fn a_second_gateway_leaves_the_file_alone() {
     let (first, dir) = filled().await;
     let second = start(&FakeEtcd::new(), dir.path()).await;
