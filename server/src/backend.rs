@@ -284,14 +284,14 @@ impl Backend {
 
     /// Returns the hash of the whole file.
     pub fn hash(&self) -> Result<u32, Status> {
-        self.flush()?;
+        self.flush_for_client()?;
         let _timer = self.shared.metrics.hash_seconds.start_timer();
         schema::hash(&self.shared.db.begin_read()).map_err(unknown)
     }
 
     /// Returns the size of a consistent copy of the file, and a reader for it.
     pub fn snapshot(&self) -> Result<(u64, impl Read + use<>), Status> {
-        self.flush()?;
+        self.flush_for_client()?;
         let reader = self.shared.db.snapshot();
         Ok((reader.size(), reader))
     }

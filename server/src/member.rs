@@ -27,7 +27,9 @@ use crate::{
     backend::Backend,
     config::Config,
     lease::Lessor,
-    maintenance::{compactor::CompactionBacklog, memory::MemoryLimit, outage::Outages, stall::StallState},
+    maintenance::{
+        compactor::CompactionBacklog, disk_space::DiskAlarm, memory::MemoryLimit, outage::Outages, stall::StallState,
+    },
     membership::cluster::{self, ClusterView},
     metrics::Metrics,
     peer::Peers,
@@ -65,6 +67,7 @@ pub(crate) struct MemberInner {
     pub(crate) disk: Arc<dyn Disk>,
     /// Held by the first of the writes that raise the NOSPACE alarm together, so that only one logs it.
     pub(crate) raising_nospace: tokio::sync::Mutex<()>,
+    pub(crate) disk_alarm: DiskAlarm,
     pub(crate) memory: Arc<MemoryLimit>,
     pub(crate) metrics: Metrics,
     /// The state that the health service reports: true if the member serves calls.

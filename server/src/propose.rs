@@ -7,7 +7,7 @@ pub(crate) mod waiters;
 use bytes::Bytes;
 use forebay_proto::{
     Error,
-    etcdserverpb::{AlarmMember, AlarmRequest, AlarmType, InternalRaftRequest, alarm_request::AlarmAction},
+    etcdserverpb::{AlarmType, InternalRaftRequest},
 };
 use futures::future::Either;
 use prost::Message as _;
@@ -17,14 +17,11 @@ use self::limits::check_limits;
 use crate::{
     apply::{ApplyResult, Outcome},
     auth::Caller,
-    maintenance::alarms,
+    maintenance::{alarms, disk_space::Shortage},
     member::{Deadline, Member, queue_error_status},
     metrics::RequestKind,
     raft::{Proposal, QueueError, RaftHandle},
 };
-
-/// The log's text for a disk that has reached its reserve.
-pub(crate) const DISK_FULL: &str = "the disk is nearly full";
 
 impl Member {
     /// Fails if the backend quota, the disk or the memory has no room for a write of this size, or if memory is
@@ -42,8 +39,8 @@ impl Member {
         let fits = |quota| self.0.backend.size() + cost < quota;
         let shortage = match self.0.config.quota_backend_bytes.is_none_or(fits) {
             true if self.0.backend.reserve.try_reserve(cost) => return Ok(()),
-            true => DISK_FULL,
-            false => "database space exceeded",
+            true => Shortage::Disk,
+            false => Shortage::Quota,
         };
         let member = self.clone();
         // Runs as a task of its own, because the client may cancel its request.
@@ -157,22 +154,5 @@ impl Member {
             self.auth().confirm(caller)?;
         }
         self.auth().authorize(caller, |rights| rights.request(request, &self.0.lessor))
-    }
-
-    /// Raises the NOSPACE alarm. Logs the `shortage`, unless the alarm was raised already.
-    pub(crate) async fn raise_nospace(&self, shortage: &str) {
-        let first = self.0.raising_nospace.try_lock();
-        let kind = AlarmType::Nospace as i32;
-        let is_own_alarm = |alarm: &AlarmMember| alarm.member_id == self.id() && alarm.alarm == kind;
-        if self.0.cluster.current().alarms.iter().any(is_own_alarm) {
-            return;
-        }
-        let alarm = AlarmRequest { action: AlarmAction::Activate as i32, member_id: self.id(), alarm: kind };
-        let request = InternalRaftRequest { alarm: Some(alarm), ..Default::default() };
-        match self.propose(&Caller::nobody(), request, self.internal_deadline()).await {
-            _ if first.is_err() => {}
-            Ok(_) => tracing::warn!("{shortage}; raised the NOSPACE alarm"),
-            Err(status) => tracing::warn!(error = status.message(), "failed to raise the NOSPACE alarm"),
-        }
     }
 }

@@ -315,6 +315,7 @@ async fn start_from_files(
         backend,
         disk,
         raising_nospace: tokio::sync::Mutex::default(),
+        disk_alarm: disk_space::DiskAlarm::default(),
         memory,
         metrics,
         serving: watch::Sender::new(true),

@@ -14,11 +14,12 @@ const GAIN_MIN: u64 = 8 << 20;
 pub(super) struct Defragmentations {
     /// The end of the last complete copy. Locked during a copy.
     last_ended: Mutex<Option<Instant>>,
-    /// Each [`FileClaim`] has a clone.
-    claims: Arc<()>,
+    /// Each [`FileClaim`] has a clone of one of these.
+    raft_claims: Arc<()>,
+    client_claims: Arc<()>,
 }
 
-/// Says that raft needs the file to send or install a snapshot, until this is dropped.
+/// Asks a copy that the member has begun by itself to give way, until this is dropped.
 pub(crate) struct FileClaim {
     _counted: Arc<()>,
 }
@@ -58,13 +59,28 @@ impl Backend {
         Ok(())
     }
 
-    /// Asks a copy that the member has begun by itself to give way. The cluster's quorum may depend on the snapshot.
+    /// Claims the file to send or install a snapshot. The cluster's quorum may depend on that.
     pub(crate) fn claim_for_raft(&self) -> FileClaim {
-        FileClaim { _counted: Arc::clone(&self.defragmentations.claims) }
+        FileClaim { _counted: Arc::clone(&self.defragmentations.raft_claims) }
     }
 
     pub(crate) fn is_claimed_by_raft(&self) -> bool {
-        Arc::strong_count(&self.defragmentations.claims) > 1
+        Arc::strong_count(&self.defragmentations.raft_claims) > 1
+    }
+
+    /// Flushes for a client that waits, such as a backup.
+    pub(super) fn flush_for_client(&self) -> Result<(), Status> {
+        let _claim = FileClaim { _counted: Arc::clone(&self.defragmentations.client_claims) };
+        self.flush()
+    }
+
+    pub(crate) fn is_claimed_by_client(&self) -> bool {
+        Arc::strong_count(&self.defragmentations.client_claims) > 1
+    }
+
+    /// Returns true while a copy, or a replaced file that is still read, takes space beside the db file.
+    pub(crate) fn has_second_file(&self) -> bool {
+        self.defragmentations.last_ended.is_locked() || self.db().is_replaced_file_open()
     }
 }
 

@@ -1,31 +1,113 @@
 //! Watches the free disk space, and raises the NOSPACE alarm before a disk is full.
+//!
+//! The alarm makes the whole cluster read-only until an operator clears it. So a learner raises none, and a member
+//! clears one that a second db file of its own has caused.
 
-use std::time::Duration;
+use std::{
+    sync::atomic::{AtomicBool, Ordering},
+    time::Duration,
+};
 
-use crate::{member::Member, propose::DISK_FULL};
+use forebay_proto::etcdserverpb::{AlarmRequest, AlarmType, InternalRaftRequest, alarm_request::AlarmAction};
+use tonic::Status;
+
+use crate::{auth::Caller, member::Member};
 
 /// The interval between two checks.
 const INTERVAL: Duration = Duration::from_millis(250);
+
+/// The reason for a NOSPACE alarm.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Shortage {
+    Quota,
+    Disk,
+}
+
+/// What a member knows about the cause of its alarm.
+#[derive(Debug, Default)]
+pub(crate) struct DiskAlarm {
+    /// Set if the last measurement of the disk included a second db file.
+    had_second_file: AtomicBool,
+    /// Set if the alarm was raised after such a measurement.
+    is_temporary: AtomicBool,
+}
 
 impl Member {
     /// Updates the reserve from the free disk space.
     pub(crate) fn refresh_disk_reserve(&self) {
         // A tombstone takes less space in the db file than in memory, so this estimate is enough.
         let (backend, tombstones) = (&self.0.backend, self.lessor().memory().tombstones);
+        self.0.disk_alarm.had_second_file.store(backend.has_second_file(), Ordering::Relaxed);
         backend.reserve.measure(&*self.0.disk, backend.db(), &self.config().wal_path(), tombstones);
+    }
+
+    /// Raises the NOSPACE alarm. Logs the `shortage`, unless the alarm was raised already.
+    pub(crate) async fn raise_nospace(&self, shortage: Shortage) {
+        let first = self.0.raising_nospace.try_lock();
+        if self.has_raised_nospace() {
+            return;
+        }
+        let alarm = &self.0.disk_alarm;
+        let is_temporary = shortage == Shortage::Disk && alarm.had_second_file.load(Ordering::Relaxed);
+        let reason = match shortage {
+            Shortage::Quota => "database space exceeded",
+            Shortage::Disk if is_temporary => "the disk is nearly full while it holds a second db file",
+            Shortage::Disk => "the disk is nearly full",
+        };
+        match self.change_nospace(AlarmAction::Activate).await {
+            _ if first.is_err() => {}
+            Ok(()) => {
+                alarm.is_temporary.store(is_temporary, Ordering::Relaxed);
+                tracing::warn!("{reason}; raised the NOSPACE alarm");
+            }
+            Err(status) => tracing::warn!(error = status.message(), "failed to raise the NOSPACE alarm"),
+        }
+    }
+
+    /// Clears this member's alarm if it is temporary. Call this while the disk has room.
+    async fn clear_temporary_nospace(&self) {
+        let is_temporary = &self.0.disk_alarm.is_temporary;
+        if !is_temporary.load(Ordering::Relaxed) {
+            return;
+        }
+        if self.has_raised_nospace() {
+            if self.change_nospace(AlarmAction::Deactivate).await.is_err() {
+                return;
+            }
+            tracing::info!("the disk has room again; cleared the NOSPACE alarm");
+        }
+        is_temporary.store(false, Ordering::Relaxed);
+    }
+
+    fn has_raised_nospace(&self) -> bool {
+        let cluster_state = self.0.cluster.current();
+        cluster_state.alarms.iter().any(|alarm| alarm.member_id == self.id() && alarm.alarm() == AlarmType::Nospace)
+    }
+
+    async fn change_nospace(&self, action: AlarmAction) -> Result<(), Status> {
+        let alarm = AlarmRequest { action: action as i32, member_id: self.id(), alarm: AlarmType::Nospace as i32 };
+        let request = InternalRaftRequest { alarm: Some(alarm), ..Default::default() };
+        self.propose(&Caller::nobody(), request, self.internal_deadline()).await.map(drop)
     }
 }
 
 /// Checks the disks at regular intervals, and raises the NOSPACE alarm if necessary. Ends when the member stops.
 pub(crate) async fn watch(member: Member) {
     let work = async {
+        let mut has_warned = false;
         loop {
             let looked = member.blocking(|member| {
                 member.refresh_disk_reserve();
                 Ok(())
             });
-            if looked.await.is_ok() && member.0.backend.reserve.is_short() {
-                member.raise_nospace(DISK_FULL).await;
+            match looked.await.map(|()| member.0.backend.reserve.is_short()) {
+                Ok(true) if !member.is_learner() => member.raise_nospace(Shortage::Disk).await,
+                Ok(true) if !std::mem::replace(&mut has_warned, true) => tracing::warn!(
+                    "the disk is nearly full; this learner stops when it is full, and makes the cluster read-only if it \
+                     is promoted"
+                ),
+                Ok(false) => member.clear_temporary_nospace().await,
+                Ok(true) | Err(_) => {}
             }
             tokio::time::sleep(INTERVAL).await;
         }

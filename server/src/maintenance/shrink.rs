@@ -21,8 +21,8 @@ const MARGIN_MAX: u64 = 96 << 20;
 
 /// The pause before a copy that has given way is tried again.
 const RETRY_PAUSE: Duration = Duration::from_secs(5);
-/// After this many copies in a row have given way, only a compaction starts the next one, and later compactions wait
-/// for it. Otherwise the member might copy all the time, and never finish.
+/// After this many copies in a row have given way, only a compaction starts the next one, and all but raft wait for
+/// it. Otherwise the member might copy all the time, and never finish.
 const INTERRUPTIONS_MAX: u32 = 2;
 
 /// Decides when the file is copied.
@@ -50,10 +50,15 @@ impl Shrinker {
     /// Copies the file if that is due, and if it is fragmented. This rewrites at most a few times its free space.
     pub(super) fn run(&mut self, backend: &Backend, is_compaction_urgent: &dyn Fn() -> bool) {
         let Some(churn) = self.due else { return };
-        let yields_to_compactions = self.interruptions < INTERRUPTIONS_MAX;
+        let may_yield = self.interruptions < INTERRUPTIONS_MAX;
         let urgent_work = || {
-            let for_raft = backend.is_claimed_by_raft().then_some("raft needs the file for a snapshot");
-            for_raft.or_else(|| (yields_to_compactions && is_compaction_urgent()).then_some("a compaction is urgent"))
+            if backend.is_claimed_by_raft() {
+                Some("raft needs the file for a snapshot")
+            } else if may_yield && backend.is_claimed_by_client() {
+                Some("a backup or a hash waits for the file")
+            } else {
+                (may_yield && is_compaction_urgent()).then_some("a compaction is urgent")
+            }
         };
         if urgent_work().is_some() {
             return;

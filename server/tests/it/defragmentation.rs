@@ -55,6 +55,44 @@ async fn the_wait_for_a_copy_does_not_count_against_the_client_of_a_snapshot() {
 }
 
 #[tokio::test]
+async fn the_copy_after_a_compaction_gives_way_to_a_backup() {
+    let (node, disk) = fragmented_member().await;
+    let blocked = disk.creating.lock().await;
+    node.compact(compaction(60)).await.unwrap();
+    copy_begins(&node, &disk).await;
+    node.put(put("k", "v")).await.unwrap();
+    let mut saving = node.open("/etcdserverpb.Maintenance/Snapshot").await;
+    saving.send(&SnapshotRequest {});
+    time::sleep(4 * ARRIVAL).await;
+    drop(blocked);
+    let first: SnapshotResponse = saving.next().await.unwrap();
+    assert!(first.remaining_bytes > 80 << 20, "it has waited for the copy");
+}
+
+#[tokio::test]
+async fn an_alarm_that_a_copy_has_caused_ends_by_itself_and_others_stay() {
+    let disk = Arc::new(TestDisk::default());
+    let node = Node::on_disk(disk.clone()).await;
+    let is_read_only = async || node.put(put("k", "v")).await.is_err();
+    let blocked = disk.creating.lock().await;
+    let fills_meanwhile = async {
+        copy_begins(&node, &disk).await;
+        disk.is_short.store(true, Ordering::Relaxed);
+        eventually("the alarm is raised", is_read_only).await;
+        drop(blocked);
+    };
+    let _ = tokio::join!(node.defragment(DefragmentRequest {}), fills_meanwhile);
+    disk.is_short.store(false, Ordering::Relaxed);
+    eventually("the alarm is cleared", async || !is_read_only().await).await;
+
+    disk.is_short.store(true, Ordering::Relaxed);
+    eventually("the alarm is raised again", is_read_only).await;
+    disk.is_short.store(false, Ordering::Relaxed);
+    time::sleep(4 * ARRIVAL).await;
+    assert!(is_read_only().await);
+}
+
+#[tokio::test]
 async fn defragmentations_share_a_running_copy_and_leave_room_for_a_hash() {
     let (node, disk) = fragmented_member().await;
     let blocked = disk.creating.lock().await;

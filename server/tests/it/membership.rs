@@ -102,6 +102,28 @@ async fn only_an_admin_can_promote_a_learner_through_a_follower() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_short_disk_makes_the_cluster_read_only_only_once_its_learner_is_promoted() {
+    let cluster = Cluster::start(1, |_| {}).await;
+    let (voter, port, disk) = (&cluster.nodes[0], port(), std::sync::Arc::new(crate::disk::TestDisk::default()));
+    let add = MemberAddRequest { peer_ur_ls: vec![port.url.clone()], is_learner: true };
+    let _: MemberAddResponse = voter.call("/etcdserverpb.Cluster/MemberAdd", &add).await.unwrap();
+    let list = [cluster.list[0].clone(), ("m1".into(), vec![port.url.clone()])];
+    disk.is_short.store(true, std::sync::atomic::Ordering::Relaxed);
+    let learner = Node::in_cluster_on(disk, port.listener, |config| {
+        configure(config, "m1", &port.url, &list);
+        config.initial_state = InitialState::Existing;
+    })
+    .await;
+    tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+    voter.put(put("k", "v")).await.unwrap();
+
+    let promote = MemberPromoteRequest { id: learner.member.id() };
+    let promoted = async || voter.call::<MemberPromoteResponse>("/etcdserverpb.Cluster/MemberPromote", &promote).await;
+    eventually("it is promoted", async || promoted().await.is_ok()).await;
+    eventually("the alarm is raised", async || voter.put(put("k", "v")).await.is_err()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_removed_member_ends_and_does_not_come_back() {
     let mut cluster = Cluster::start(3, |_| {}).await;
     let removed = cluster.nodes.remove(2);

@@ -33,7 +33,7 @@ mod write;
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
 
@@ -93,6 +93,8 @@ struct DbInner {
     options: Options,
     /// The file that new readers read. A defragmentation replaces it.
     store: Mutex<Arc<Store>>,
+    /// The file that was replaced last.
+    replaced: Mutex<Weak<Store>>,
     writer: Mutex<Writer>,
     /// Locks on the rest of the data directory. `None` if the caller holds them, or if the file is read-only.
     _locked: Option<LockedDataDir>,
@@ -158,7 +160,16 @@ impl Db {
 
     fn new(path: PathBuf, options: Options, writer: Writer, locked: Option<LockedDataDir>) -> Self {
         let store = Mutex::new(writer.store.clone());
-        Self { shared: Arc::new(DbInner { path, options, store, writer: Mutex::new(writer), _locked: locked }) }
+        Self {
+            shared: Arc::new(DbInner {
+                path,
+                options,
+                store,
+                replaced: Mutex::default(),
+                writer: Mutex::new(writer),
+                _locked: locked,
+            }),
+        }
     }
 
     #[must_use]
@@ -203,7 +214,7 @@ impl Db {
         writer.store.check_writable()?;
         let from = ReadTxn::begin(writer.store.clone());
         *writer = defragment::rewrite(&from, &self.shared.path, &self.shared.options, is_wanted)?;
-        *self.shared.store.lock() = writer.store.clone();
+        self.switch_readers(&writer);
         Ok(())
     }
 
@@ -239,8 +250,19 @@ impl Db {
         let mut writer = self.shared.writer.lock();
         writer.store.check_writable()?;
         *writer = defragment::switch(&from, &writer.store, new, &self.shared.path, &self.shared.options)?;
-        *self.shared.store.lock() = writer.store.clone();
+        self.switch_readers(&writer);
         Ok(())
+    }
+
+    fn switch_readers(&self, writer: &Writer) {
+        let old = std::mem::replace(&mut *self.shared.store.lock(), writer.store.clone());
+        *self.shared.replaced.lock() = Arc::downgrade(&old);
+    }
+
+    /// Returns true while readers keep the file that was replaced last, and so its space on the disk.
+    #[must_use]
+    pub fn is_replaced_file_open(&self) -> bool {
+        self.shared.replaced.lock().strong_count() > 0
     }
 
     /// The size of the database as etcd reports it (`dbSize`): all pages, including free ones. The file itself is up to
