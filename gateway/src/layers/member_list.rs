@@ -74,11 +74,10 @@ impl<S> MemberListLayer<S> {
     }
 }
 
-/// Returns true if the client has a namespace, or may have one. A member list does not wait for the user of a token.
+/// Returns true if the client has a namespace, or may get one with its login.
 fn may_be_confined(admitted: &AdmittedRequest) -> bool {
     let (policy, client) = (&admitted.policy.policy, &admitted.client);
-    let has_unknown_user = admitted.token.is_some() && client.user.is_none();
-    policy.namespace(client).is_some() || has_unknown_user && policy.namespace_depends_on_user(client)
+    policy.namespace(client).is_some() || client.user.is_none() && policy.namespace_depends_on_user(client)
 }
 
 /// Returns the URL that the client has called. A name without a port is mostly one that a proxy has put in its place.

@@ -158,7 +158,8 @@ impl MirrorFeed {
 
     /// Keeps the mirror filled until the future is dropped.
     pub(super) async fn run(mut self) {
-        self.load_file().await;
+        // Watches wait while the mirror is filled, so the start does not wait for the directory.
+        self.load_file(Duration::ZERO).await;
         let (mut pause, mut last_reason, mut warned_at) = (PAUSE, "", Instant::now());
         loop {
             let began = Instant::now();
@@ -187,6 +188,14 @@ impl MirrorFeed {
             match warns {
                 true => tracing::warn!(reason = %end, "the mirror serves no requests until it is rebuilt"),
                 false => tracing::debug!(reason = %end, "the mirror cannot be built yet"),
+            }
+            if matches!(end, FeedError::TooLarge) && self.config.dir.is_some() && self.dir.is_none() {
+                // The gateway that this one replaces may have had the directory while it drained.
+                self.pause_without_mirror(Duration::ZERO).await;
+                self.load_file(LOCK_WAIT_MAX).await;
+                if self.dir.is_some() {
+                    continue;
+                }
             }
             match &end {
                 FeedError::Rollback(_) => {
@@ -231,9 +240,6 @@ impl MirrorFeed {
                     self.pause_without_mirror(PAUSE_TOO_LARGE).await;
                     // The disk may have room again.
                     self.file_failures = self.file_failures.saturating_sub(1);
-                    if self.dir.is_none() {
-                        self.load_file().await;
-                    }
                     continue;
                 }
                 _ => {}
@@ -329,11 +335,11 @@ impl MirrorFeed {
         (true, end)
     }
 
-    /// Opens the directory. A gateway that this one replaces may still have it while it drains.
-    async fn load_file(&mut self) {
+    /// Opens the directory. Waits up to `wait_max` if another gateway has it.
+    async fn load_file(&mut self, wait_max: Duration) {
         let began = Instant::now();
         while let Err(error) = self.open_dir().await {
-            if !matches!(error, FileError::Locked) || began.elapsed() >= LOCK_WAIT_MAX {
+            if !matches!(error, FileError::Locked) || began.elapsed() >= wait_max {
                 let dir = self.config.dir.as_ref().map(|dir| tracing::field::display(dir.display()));
                 return tracing::warn!(%error, dir, "cannot load the mirror from its file");
             }

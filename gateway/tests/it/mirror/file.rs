@@ -216,7 +216,7 @@ async fn a_file_of_a_release_without_checksums_is_resumed() {
 }
 
 #[tokio::test]
-async fn a_gateway_resumes_from_the_file_of_one_that_is_still_stopping() {
+async fn a_mirror_that_needs_its_file_waits_for_a_gateway_that_is_still_stopping() {
     let (setup, dir) = filled().await;
     let etcd = stop(setup, dir.path()).await;
     let predecessor = fs::File::open(dir.path()).unwrap();
