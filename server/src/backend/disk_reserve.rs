@@ -70,7 +70,11 @@ impl Default for DiskReserve {
 
 impl DiskReserve {
     pub(crate) fn is_short(&self) -> bool {
-        self.room.load(Ordering::Relaxed) < 0
+        !self.has_room(0)
+    }
+
+    pub(crate) fn has_room(&self, bytes: i64) -> bool {
+        self.room.load(Ordering::Relaxed) >= bytes
     }
 
     /// Accepts a write of this size if there is room. Counting each write is necessary because a fast disk could fill

@@ -9,12 +9,18 @@ use std::{
 };
 
 use forebay_proto::etcdserverpb::{AlarmRequest, AlarmType, InternalRaftRequest, alarm_request::AlarmAction};
+use parking_lot::Mutex;
+use tokio::time::Instant;
 use tonic::Status;
 
 use crate::{auth::Caller, member::Member};
 
 /// The interval between two checks.
 const INTERVAL: Duration = Duration::from_millis(250);
+/// How long a second db file counts after it was last seen. Its space returns in steps.
+const SECOND_FILE_LINGERS: Duration = Duration::from_secs(30);
+/// The room beyond the reserve at which a temporary alarm is cleared. With less, the next writes would raise it again.
+const CLEARING_ROOM: i64 = 16 << 20;
 
 /// The reason for a NOSPACE alarm.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -26,9 +32,9 @@ pub(crate) enum Shortage {
 /// What a member knows about the cause of its alarm.
 #[derive(Debug, Default)]
 pub(crate) struct DiskAlarm {
-    /// Set if the last measurement of the disk included a second db file.
-    had_second_file: AtomicBool,
-    /// Set if the alarm was raised after such a measurement.
+    /// The last measurement of the disk that included a second db file.
+    second_file_seen: Mutex<Option<Instant>>,
+    /// Set if the alarm was raised soon after such a measurement.
     is_temporary: AtomicBool,
 }
 
@@ -37,7 +43,9 @@ impl Member {
     pub(crate) fn refresh_disk_reserve(&self) {
         // A tombstone takes less space in the db file than in memory, so this estimate is enough.
         let (backend, tombstones) = (&self.0.backend, self.lessor().memory().tombstones);
-        self.0.disk_alarm.had_second_file.store(backend.has_second_file(), Ordering::Relaxed);
+        if backend.has_second_file() {
+            *self.0.disk_alarm.second_file_seen.lock() = Some(Instant::now());
+        }
         backend.reserve.measure(&*self.0.disk, backend.db(), &self.config().wal_path(), tombstones);
     }
 
@@ -48,35 +56,31 @@ impl Member {
             return;
         }
         let alarm = &self.0.disk_alarm;
-        let is_temporary = shortage == Shortage::Disk && alarm.had_second_file.load(Ordering::Relaxed);
+        let had_second_file = alarm.second_file_seen.lock().is_some_and(|seen| seen.elapsed() < SECOND_FILE_LINGERS);
+        let is_temporary = shortage == Shortage::Disk && had_second_file;
+        alarm.is_temporary.store(is_temporary, Ordering::Relaxed);
         let reason = match shortage {
             Shortage::Quota => "database space exceeded",
-            Shortage::Disk if is_temporary => "the disk is nearly full while it holds a second db file",
+            Shortage::Disk if is_temporary => "the disk is nearly full, perhaps because of a second db file",
             Shortage::Disk => "the disk is nearly full",
         };
         match self.change_nospace(AlarmAction::Activate).await {
             _ if first.is_err() => {}
-            Ok(()) => {
-                alarm.is_temporary.store(is_temporary, Ordering::Relaxed);
-                tracing::warn!("{reason}; raised the NOSPACE alarm");
-            }
+            Ok(()) => tracing::warn!("{reason}; raised the NOSPACE alarm"),
             Err(status) => tracing::warn!(error = status.message(), "failed to raise the NOSPACE alarm"),
         }
     }
 
-    /// Clears this member's alarm if it is temporary. Call this while the disk has room.
+    /// Clears this member's alarm if it is temporary, and if its cause is gone.
     async fn clear_temporary_nospace(&self) {
-        let is_temporary = &self.0.disk_alarm.is_temporary;
-        if !is_temporary.load(Ordering::Relaxed) {
-            return;
-        }
-        if self.has_raised_nospace() {
-            if self.change_nospace(AlarmAction::Deactivate).await.is_err() {
-                return;
+        let (backend, is_temporary) = (&self.0.backend, &self.0.disk_alarm.is_temporary);
+        let is_over = || backend.reserve.has_room(CLEARING_ROOM) && !backend.has_second_file();
+        if self.has_raised_nospace() && is_over() && is_temporary.swap(false, Ordering::Relaxed) {
+            match self.change_nospace(AlarmAction::Deactivate).await {
+                Ok(()) => tracing::info!("the disk has room again; cleared the NOSPACE alarm"),
+                Err(_) => is_temporary.store(true, Ordering::Relaxed),
             }
-            tracing::info!("the disk has room again; cleared the NOSPACE alarm");
         }
-        is_temporary.store(false, Ordering::Relaxed);
     }
 
     fn has_raised_nospace(&self) -> bool {
@@ -106,7 +110,10 @@ pub(crate) async fn watch(member: Member) {
                     "the disk is nearly full; this learner stops when it is full, and makes the cluster read-only if it \
                      is promoted"
                 ),
-                Ok(false) => member.clear_temporary_nospace().await,
+                Ok(false) => {
+                    has_warned = false;
+                    member.clear_temporary_nospace().await;
+                }
                 Ok(true) | Err(_) => {}
             }
             tokio::time::sleep(INTERVAL).await;

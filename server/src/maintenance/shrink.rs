@@ -21,9 +21,10 @@ const MARGIN_MAX: u64 = 96 << 20;
 
 /// The pause before a copy that has given way is tried again.
 const RETRY_PAUSE: Duration = Duration::from_secs(5);
-/// After this many copies in a row have given way, only a compaction starts the next one, and all but raft wait for
-/// it. Otherwise the member might copy all the time, and never finish.
+/// After this many copies in a row have given way, the next one gives way only to raft, and follows a longer pause.
+/// Otherwise the member might copy all the time, and never finish.
 const INTERRUPTIONS_MAX: u32 = 2;
+const LONG_RETRY_PAUSE: Duration = Duration::from_secs(60);
 
 /// Decides when the file is copied.
 #[derive(Debug, Default)]
@@ -44,7 +45,11 @@ impl Shrinker {
 
     /// The time after which [`Shrinker::run`] must be called again, even without a compaction.
     pub(super) fn retry_after(&self) -> Duration {
-        if self.due.is_some() && self.interruptions < INTERRUPTIONS_MAX { RETRY_PAUSE } else { Duration::MAX }
+        match self.due {
+            None => Duration::MAX,
+            Some(_) if self.interruptions < INTERRUPTIONS_MAX => RETRY_PAUSE,
+            Some(_) => LONG_RETRY_PAUSE,
+        }
     }
 
     /// Copies the file if that is due, and if it is fragmented. This rewrites at most a few times its free space.

@@ -28,6 +28,12 @@ async fn fragmented_member() -> (Node, Arc<TestDisk>) {
     (node, disk)
 }
 
+async fn a_minute_passes() {
+    time::pause();
+    time::advance(Duration::from_secs(60)).await;
+    time::resume();
+}
+
 async fn copy_begins(node: &Node, disk: &TestDisk) {
     let is_waiting = async || node.metric("etcd_disk_defrag_inflight") > 0.0 && disk.is_blocked.load(Ordering::Relaxed);
     eventually("a copy begins", is_waiting).await;
@@ -46,9 +52,7 @@ async fn the_wait_for_a_copy_does_not_count_against_the_client_of_a_snapshot() {
     let saving = node.open("/etcdserverpb.Maintenance/Snapshot").await;
     saving.send(&SnapshotRequest {});
     time::sleep(ARRIVAL).await;
-    time::pause();
-    time::advance(Duration::from_secs(60)).await;
-    time::resume();
+    a_minute_passes().await;
     drop(blocked);
     let (_, status) = saving.rest::<SnapshotResponse>().await;
     assert_eq!(status.code(), Code::Ok, "{status:?}");
@@ -85,6 +89,7 @@ async fn an_alarm_that_a_copy_has_caused_ends_by_itself_and_others_stay() {
     disk.is_short.store(false, Ordering::Relaxed);
     eventually("the alarm is cleared", async || !is_read_only().await).await;
 
+    a_minute_passes().await;
     disk.is_short.store(true, Ordering::Relaxed);
     eventually("the alarm is raised again", is_read_only).await;
     disk.is_short.store(false, Ordering::Relaxed);

@@ -93,8 +93,8 @@ struct DbInner {
     options: Options,
     /// The file that new readers read. A defragmentation replaces it.
     store: Mutex<Arc<Store>>,
-    /// The file that was replaced last.
-    replaced: Mutex<Weak<Store>>,
+    /// The replaced files that may still have readers.
+    replaced: Mutex<Vec<Weak<Store>>>,
     writer: Mutex<Writer>,
     /// Locks on the rest of the data directory. `None` if the caller holds them, or if the file is read-only.
     _locked: Option<LockedDataDir>,
@@ -256,13 +256,15 @@ impl Db {
 
     fn switch_readers(&self, writer: &Writer) {
         let old = std::mem::replace(&mut *self.shared.store.lock(), writer.store.clone());
-        *self.shared.replaced.lock() = Arc::downgrade(&old);
+        let mut replaced = self.shared.replaced.lock();
+        replaced.retain(|store| store.strong_count() > 0);
+        replaced.push(Arc::downgrade(&old));
     }
 
-    /// Returns true while readers keep the file that was replaced last, and so its space on the disk.
+    /// Returns true while readers keep a replaced file, and so its space on the disk.
     #[must_use]
     pub fn is_replaced_file_open(&self) -> bool {
-        self.shared.replaced.lock().strong_count() > 0
+        self.shared.replaced.lock().iter().any(|store| store.strong_count() > 0)
     }
 
     /// The size of the database as etcd reports it (`dbSize`): all pages, including free ones. The file itself is up to
