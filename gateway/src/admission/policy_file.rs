@@ -163,7 +163,8 @@ impl Admission {
         match reloaded {
             None => {}
             Some(Ok(policy)) => {
-                tracing::info!(policy = %file.path.display(), name = policy.name, digest = policy.digest, "policy loaded");
+                let Policy { name, digest, .. } = &policy;
+                tracing::info!(policy = %file.path.display(), name, digest, "policy loaded");
                 let previous = self.0.active_policy.load_full();
                 warn_if_renamed(&previous.policy, &policy);
                 warn_of_moved_namespaces(&previous.policy, &policy);

@@ -3,8 +3,8 @@
 //! Clients that follow the list (clientv3's AutoSync, `etcdctl member list`) would otherwise bypass the gateway. The
 //! rest of the response keeps its bytes, including fields of later etcd releases.
 //!
-//! Past the gateway, a client would also leave its namespace. So if the gateway does not know its own URL, such a client
-//! gets the one that it has called.
+//! Past the gateway, a client would also leave its namespace. So if the gateway does not know its own URL, such a
+//! client gets the one that it has called.
 //!
 //! A tool that must reach each member, such as `ctl defrag --cluster`, asks for the unchanged list with
 //! [`MEMBER_URLS_KEY`].

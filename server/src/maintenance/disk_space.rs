@@ -107,8 +107,8 @@ pub(crate) async fn watch(member: Member) {
             match looked.await.map(|()| member.0.backend.reserve.is_short()) {
                 Ok(true) if !member.is_learner() => member.raise_nospace(Shortage::Disk).await,
                 Ok(true) if !std::mem::replace(&mut has_warned, true) => tracing::warn!(
-                    "the disk is nearly full; this learner stops when it is full, and makes the cluster read-only if it \
-                     is promoted"
+                    "the disk is nearly full; this learner stops when it is full, and makes the cluster read-only if \
+                     it is promoted"
                 ),
                 Ok(false) => {
                     has_warned = false;
