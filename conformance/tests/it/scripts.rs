@@ -25,7 +25,7 @@ tests! {
         run("conformance/languages.py", &[ETCD, Peer("clients/etcd-client")]);
     OwnCore the_manual_works_as_it_is_written =
         run("conformance/manual.py", &[ETCD, Peer("clients/rust-example"), Program("jq"), Root]);
-    Light a_gateway_follows_a_member_to_another_address = run("conformance/new-address.sh", &[ETCD, Root]);
+    OwnCore a_gateway_follows_a_member_to_another_address = run("conformance/new-address.sh", &[ETCD, Root]);
     Light under_load_haproxy_and_a_gateway_restart = restart_balancers("haproxy", Program("haproxy"));
     Light under_load_nginx_and_a_gateway_restart = restart_balancers("nginx", Peer("balancers/nginx"));
     Light under_load_etcds_gateway_and_ours_restart = restart_balancers("etcd", Peer("3.7/etcd"));
