@@ -287,7 +287,12 @@ impl Policy {
 
     /// Returns true after [`Policy::with_namespace`], whose namespace is the only kind that allows all methods.
     pub fn has_namespace_of_flag(&self) -> bool {
-        self.namespaces.iter().any(|namespace| !namespace.keys_only)
+        self.prefix_of_flag().is_some()
+    }
+
+    /// The prefix that was given to [`Policy::with_namespace`].
+    pub fn prefix_of_flag(&self) -> Option<&[u8]> {
+        self.namespaces.iter().find(|namespace| !namespace.keys_only).map(|namespace| &namespace.prefix[..])
     }
 
     /// The names of the namespaces that `next` has removed, or given another prefix.

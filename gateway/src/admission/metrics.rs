@@ -133,8 +133,7 @@ impl AdmissionMetrics {
 
     /// Shows which policy is active.
     pub(super) fn show_policy(&self, policy: &Policy) {
-        let of_flag = policy.namespaces.first().filter(|_| policy.has_namespace_of_flag());
-        let prefix = of_flag.map(|namespace| namespace.prefix.escape_ascii().to_string()).unwrap_or_default();
+        let prefix = policy.prefix_of_flag().unwrap_or_default().escape_ascii().to_string();
         self.policy_info.reset();
         self.policy_info.with_label_values(&[&policy.name, &policy.digest, &prefix]).set(1);
     }

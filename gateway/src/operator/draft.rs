@@ -128,8 +128,8 @@ fn file_with(rule: &str, level: &str, active: &Policy) -> String {
 
 /// Returns the levels and rules of the built-in policy as text, if they are active.
 fn builtin_levels_and_rules(active: &Policy) -> Option<String> {
-    let of_flag = active.namespaces.first().filter(|_| active.has_namespace_of_flag());
-    let namespace = of_flag.map(|namespace| String::from_utf8_lossy(&namespace.prefix)).unwrap_or_default();
+    let of_flag = active.prefix_of_flag();
+    let namespace = String::from_utf8_lossy(of_flag.unwrap_or_default());
     let text = Policy::builtin_text();
     let mut text = text[text.find("  priorityLevels:")?..].to_owned();
     if of_flag.is_some() {

@@ -50,7 +50,7 @@ pub struct PolicyComparison {
     pub refusals: Vec<RefusalComparison>,
     /// The traffic that another rule would handle, or that is refused by one of the policies.
     pub changes: Vec<TrafficComparison>,
-    /// The clients that would see other keys.
+    /// The clients that would see other keys. Only a gateway knows them, because that takes the active policy.
     pub namespace_changes: Vec<NamespaceChange>,
     /// Parts of the policy that were not predicted.
     pub notes: Vec<String>,
