@@ -122,6 +122,10 @@ impl Arguments {
         if !settings.rpc.is_empty() {
             settings.rpc.parse::<Rpc>().map_err(|error| Problem::new(format!("--rpc: {error}")))?;
         }
+        if !settings.endpoint.starts_with("unix:") && settings.endpoint.contains(',') {
+            let hint = "each gateway knows only its own clients and policy, so run the command once for each";
+            return Err(Problem::new("--endpoint takes one gateway, not a list").hint(hint));
+        }
         if ["https://", "unixs:"].iter().any(|scheme| settings.endpoint.starts_with(scheme)) {
             return Err(Problem::new("--endpoint must be a port without TLS").hint("use one of --listen-metrics-urls"));
         }
@@ -212,5 +216,18 @@ impl GroupBy {
         }
         let has = |column: &str| words.iter().any(|word| word == column);
         Ok(GroupBy { client: has("client"), prefix: has("prefix"), rpc: has("rpc") })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_list_of_endpoints_is_refused_but_a_path_may_have_a_comma() {
+        let read = |endpoints: &str| Arguments::read(&[format!("--endpoints={endpoints}")]);
+        let problem = read("http://a:2379,http://b:2379").unwrap_err();
+        assert!(format!("{problem:?}").contains("one gateway"), "{problem:?}");
+        assert_eq!(read("unix:///run/a,b").unwrap().endpoint, "unix:///run/a,b");
     }
 }
