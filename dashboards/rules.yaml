@@ -35,6 +35,23 @@ groups:
           summary: A member is stalled, probably because of its disk.
           description: '{{ $labels.instance }} has completed no write for {{ $value | humanizeDuration }}.'
           runbook_url: https://github.com/forebay/forebay/blob/main/dashboards/RUNBOOKS.md#forebaymemberstalled
+      - alert: ForebayMemberDiskLow
+        expr: forebay_server_disk_free_bytes and forebay_server_disk_pressure > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: A member's disk is low on space.
+          description: '{{ $labels.instance }} has {{ $value | humanize1024 }}B free. A full disk makes the cluster read-only.'
+          runbook_url: https://github.com/forebay/forebay/blob/main/dashboards/RUNBOOKS.md#forebaymemberdisklow
+      - alert: ForebayAlarmRaised
+        # Every member reports every alarm. The label server_id names the member that has raised it.
+        expr: max without (instance, pod) (etcd_debugging_server_alarms) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: An alarm makes the cluster refuse writes.
+          description: 'Member {{ $labels.server_id }} has raised the alarm {{ $labels.alarm_type }}. It stays until it is disarmed.'
+          runbook_url: https://github.com/forebay/forebay/blob/main/dashboards/RUNBOOKS.md#forebayalarmraised
       - alert: ForebayConnectionsUsedUp
         expr: forebay_ports_at_connection_limit{limit!="connections_per_address"} > 0
         for: 2m

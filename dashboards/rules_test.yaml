@@ -20,6 +20,40 @@ tests:
               runbook_url: https://github.com/forebay/forebay/blob/main/dashboards/RUNBOOKS.md#forebaymemberstalled
   - interval: 1m
     input_series:
+      - series: 'forebay_server_disk_free_bytes{instance="m1", job="forebay"}'
+        values: '104857600x20'
+      - series: 'forebay_server_disk_pressure{instance="m1", job="forebay"}'
+        values: '0x9 1 1 1 2x9'
+    alert_rule_test:
+      - eval_time: 12m
+        alertname: ForebayMemberDiskLow
+      - eval_time: 16m
+        alertname: ForebayMemberDiskLow
+        exp_alerts:
+          - exp_labels: {instance: m1, job: forebay, severity: warning}
+            exp_annotations:
+              summary: A member's disk is low on space.
+              description: m1 has 100MiB free. A full disk makes the cluster read-only.
+              runbook_url: https://github.com/forebay/forebay/blob/main/dashboards/RUNBOOKS.md#forebaymemberdisklow
+  - interval: 1m
+    input_series:
+      - series: 'etcd_debugging_server_alarms{instance="m1", job="forebay", server_id="a1", alarm_type="NOSPACE"}'
+        values: '1x5'
+      - series: 'etcd_debugging_server_alarms{instance="m2", job="forebay", server_id="a1", alarm_type="NOSPACE"}'
+        values: '1x5'
+    alert_rule_test:
+      - eval_time: 30s
+        alertname: ForebayAlarmRaised
+      - eval_time: 2m
+        alertname: ForebayAlarmRaised
+        exp_alerts:
+          - exp_labels: {job: forebay, server_id: a1, alarm_type: NOSPACE, severity: critical}
+            exp_annotations:
+              summary: An alarm makes the cluster refuse writes.
+              description: Member a1 has raised the alarm NOSPACE. It stays until it is disarmed.
+              runbook_url: https://github.com/forebay/forebay/blob/main/dashboards/RUNBOOKS.md#forebayalarmraised
+  - interval: 1m
+    input_series:
       - series: 'forebay_gateway_upstream_connections{instance="g1", job="forebay", endpoint="a:2379"}'
         values: '2 0x10'
       - series: 'forebay_gateway_upstream_connections{instance="g1", job="forebay", endpoint="b:2379"}'

@@ -34,6 +34,8 @@ pub(crate) struct Metrics {
     pub(crate) leases_renewed: IntCounter,
     pub(crate) leases_expired: IntCounter,
     pub(crate) stalled_seconds: IntGauge,
+    pub(crate) disk_free_bytes: IntGauge,
+    pub(crate) disk_pressure: IntGauge,
     pub(crate) slow_read_indexes: IntCounter,
     pub(crate) read_indexes_failed: IntCounter,
     /// Labelled by the direction, send or receive, and by the kind of stream.
@@ -149,6 +151,14 @@ impl Metrics {
             stalled_seconds: make.gauge(
                 "forebay_server_stalled_seconds",
                 "How long the raft thread has been blocked, usually by the disk; 0 while it works.",
+            )?,
+            disk_free_bytes: make.gauge(
+                "forebay_server_disk_free_bytes",
+                "Free space on the disk of the db file or on that of the log, whichever has less.",
+            )?,
+            disk_pressure: make.gauge(
+                "forebay_server_disk_pressure",
+                "1 if the disk is low on space or has no room for a second db file, 2 if it is nearly full, else 0.",
             )?,
             slow_read_indexes: make.counter(
                 "etcd_server_slow_read_indexes_total",

@@ -390,6 +390,8 @@ const STORAGE: Board = Board {
                     q("etcd_mvcc_db_total_size_in_use_in_bytes{@}", "{{instance}} in use"),
                     q("etcd_server_quota_backend_bytes{@} > 0", "{{instance}} quota")],
                     "Objects × size × uncompacted revisions. Much more allocated than in use: defragment."),
+                lines("Free disk space", "bytes", &[q("forebay_server_disk_free_bytes{@}", "{{instance}}")],
+                    "A defragmentation needs room for a copy of the database. Members of etcd do not report this."),
                 lines("Keys", "none", &[q("etcd_debugging_mvcc_keys_total{@}", "{{instance}}")],
                     "Keys that exist."),
                 stack("Operations", "ops", &[

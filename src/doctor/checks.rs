@@ -5,6 +5,7 @@ mod clients;
 mod members;
 mod policies;
 mod resources;
+mod space;
 
 use std::{
     collections::BTreeSet,
@@ -15,7 +16,8 @@ use self::{
     clients::{load, mirror, quotas},
     members::{elections, members, running, versions},
     policies::policy,
-    resources::{backups, connections, data, data_dir, disk_and_network, latency, log, machine, memory, space},
+    resources::{backups, connections, data, data_dir, disk_and_network, latency, log, machine, memory},
+    space::{disk_space, space},
 };
 use super::{
     facts::{Endpoint, Facts, Status},
@@ -100,6 +102,7 @@ pub(super) fn examine(facts: &Facts) -> Vec<Finding> {
     let has_status = facts.endpoints.iter().any(|endpoint| endpoint.status.is_some());
     if has_status {
         findings.push(space(facts));
+        findings.extend(disk_space(facts));
         findings.extend(memory(facts));
         findings.extend(latency(facts));
     }

@@ -39,6 +39,23 @@ pub(crate) struct DiskReserve {
     second_db: Mutex<SecondDb>,
 }
 
+/// How close a member's disks are to being full. The numbers are the values of `forebay_server_disk_pressure`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum DiskPressure {
+    None = 0,
+    /// A second db file may not fit, or a few more log files would reach the reserve.
+    Low = 1,
+    /// The reserve is in use, so writes are refused.
+    Full = 2,
+}
+
+/// The state of the disk of the db file or of that of the log, whichever is worse.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct DiskUsage {
+    pub(crate) free: u64,
+    pub(crate) pressure: DiskPressure,
+}
+
 /// A db file that is on the disk beside the current one, because of a snapshot from the leader.
 #[derive(Debug)]
 enum SecondDb {
@@ -108,7 +125,8 @@ impl DiskReserve {
     }
 
     /// Checks the free space for the db and the log. `tombstones` are the bytes that the end of all leases would add.
-    pub(crate) fn measure(&self, disk: &dyn Disk, db: &Db, wal_dir: &Path, tombstones: u64) {
+    /// Returns `None` if the free space is unknown.
+    pub(crate) fn measure(&self, disk: &dyn Disk, db: &Db, wal_dir: &Path, tombstones: u64) -> Option<DiskUsage> {
         self.tombstones.store(tombstones, Ordering::Relaxed);
         // Recently accepted writes are in the log, but may not be in the db file yet.
         let pending = self.taken.swap(0, Ordering::Relaxed);
@@ -118,6 +136,9 @@ impl DiskReserve {
         let room = spaces.into_iter().flatten().map(room).min().unwrap_or(i64::MAX);
         self.room.store(room.saturating_sub(pending), Ordering::Relaxed);
         self.deletes.measure(db, of_db.map(|space| space.free));
+        let pressures = spaces.into_iter().zip([db.size(), 0]).filter_map(|(space, copy)| Some(pressure(space?, copy)));
+        let free = [of_db, of_wal].into_iter().flatten().map(|space| space.free).min()?;
+        Some(DiskUsage { free, pressure: pressures.max()? })
     }
 
     /// The space of the db's disk, without that for the tombstones of leased keys.
@@ -145,7 +166,20 @@ impl DiskReserve {
 /// The free bytes beyond the reserve.
 pub(crate) fn room(space: Space) -> i64 {
     let signed = |bytes: u64| i64::try_from(bytes).unwrap_or(i64::MAX);
-    signed(space.free) - signed(RESERVE_MAX.min(space.total / RESERVE_PART))
+    signed(space.free) - signed(reserve(space))
+}
+
+fn reserve(space: Space) -> u64 {
+    RESERVE_MAX.min(space.total / RESERVE_PART)
+}
+
+/// Judges a disk that should have room for a `copy` of this size, and for twice the reserve beside the reserve.
+fn pressure(space: Space, copy: u64) -> DiskPressure {
+    match u64::try_from(room(space)) {
+        Err(_) => DiskPressure::Full,
+        Ok(room) if room < copy.saturating_add(2 * reserve(space)) => DiskPressure::Low,
+        Ok(_) => DiskPressure::None,
+    }
 }
 
 #[cfg(test)]
@@ -180,6 +214,14 @@ mod tests {
         let room = |free, total| room(Space { free, total });
         assert_eq!((room((64 << 20) - 1, 100 << 30), room(64 << 20, 100 << 30)), (-1, 0));
         assert_eq!((room((25 << 20) - 1, 200 << 20), room(25 << 20, 200 << 20)), (-1, 0));
+    }
+
+    #[test]
+    fn a_disk_is_low_before_it_is_full_and_earlier_with_a_large_db_file() {
+        use DiskPressure::{Full, Low, None};
+        let with_free = |mib: u64, copy_mib: u64| pressure(Space { free: mib << 20, total: 100 << 30 }, copy_mib << 20);
+        assert_eq!([63, 64, 191, 192].map(|mib| with_free(mib, 0)), [Full, Low, Low, None]);
+        assert_eq!([2191, 2192].map(|mib| with_free(mib, 2000)), [Low, None]);
     }
 
     #[test]

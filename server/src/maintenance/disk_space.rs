@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use tonic::Status;
 
-use crate::{auth::Caller, member::Member};
+use crate::{auth::Caller, backend::disk_reserve::DiskPressure, member::Member};
 
 /// The interval between two checks.
 const INTERVAL: Duration = Duration::from_millis(250);
@@ -39,14 +39,21 @@ pub(crate) struct DiskAlarm {
 }
 
 impl Member {
-    /// Updates the reserve from the free disk space.
+    /// Updates the reserve and the metrics from the free disk space.
     pub(crate) fn refresh_disk_reserve(&self) {
         // A tombstone takes less space in the db file than in memory, so this estimate is enough.
         let (backend, tombstones) = (&self.0.backend, self.lessor().memory().tombstones);
-        if backend.has_second_file() {
+        let has_second_file = backend.has_second_file();
+        if has_second_file {
             *self.0.disk_alarm.second_file_seen.lock() = Some(Instant::now());
         }
-        backend.reserve.measure(&*self.0.disk, backend.db(), &self.config().wal_path(), tombstones);
+        let usage = backend.reserve.measure(&*self.0.disk, backend.db(), &self.config().wal_path(), tombstones);
+        let (Some(usage), metrics) = (usage, self.metrics()) else { return };
+        metrics.disk_free_bytes.set(i64::try_from(usage.free).unwrap_or(i64::MAX));
+        // While there are two db files, a third one need not fit.
+        if !has_second_file || usage.pressure != DiskPressure::Low {
+            metrics.disk_pressure.set(usage.pressure as i64);
+        }
     }
 
     /// Raises the NOSPACE alarm. Logs the `shortage`, unless the alarm was raised already.

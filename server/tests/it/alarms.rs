@@ -255,6 +255,24 @@ async fn tombstones_have_a_reserve_on_the_disk_or_their_delete_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_metrics_show_a_filling_disk_before_writes_are_refused() {
+    let disk = Arc::new(TestDisk::default());
+    let node = Node::on_disk(disk.clone()).await;
+    let shows = async |pressure: f64, free: u64| {
+        let metric = |name| node.metric(&format!("forebay_server_disk_{name}"));
+        eventually("the metrics", async || (metric("pressure"), metric("free_bytes")) == (pressure, free as f64)).await;
+    };
+    disk.is_tight.store(true, Ordering::Relaxed);
+    shows(1.0, 74 << 20).await;
+    node.put(put("a", "1")).await.unwrap();
+    disk.is_short.store(true, Ordering::Relaxed);
+    shows(2.0, 1 << 20).await;
+    disk.is_tight.store(false, Ordering::Relaxed);
+    disk.is_short.store(false, Ordering::Relaxed);
+    shows(0.0, 1 << 40).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_nearly_full_disk_raises_the_alarm_and_space_can_still_be_freed() {
     let disk = Arc::new(TestDisk::default());
     let node = Node::on_disk(disk.clone()).await;

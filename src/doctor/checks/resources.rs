@@ -1,13 +1,17 @@
-//! Checks of what members need: space, memory, disks, the network, and backups of their data.
+//! Checks of what members need: memory, disks, the network, and backups of their data.
 
 use std::time::{Duration, SystemTime};
 
-use super::{Finding, ctl, ctl_at_voters, fail, pass, seconds, skip, skip_without_metrics, statuses, warn};
+use super::{
+    Finding, ctl, ctl_at_voters, fail, pass, seconds, skip, skip_without_metrics,
+    space::{PATIENT, quota},
+    statuses, warn,
+};
 use crate::{
     doctor::{
         command::{on_host, shell},
         data_dir::DataDir,
-        facts::{Endpoint, Facts, Status, host},
+        facts::{Endpoint, Facts, host},
         file_metrics::NEWEST_BACKUP,
         log::LogSummary,
         machine::Machine,
@@ -92,99 +96,6 @@ pub(super) fn log(log: &LogSummary) -> Finding {
         None if log.lines == 0 => skip("log", format!("{path} is empty"), format!("ls -la {path}")),
         None => pass("log", format!("no errors in {} lines", log.lines)),
     }
-}
-
-/// The time limit for work on the whole db file. After a timeout, `defrag` blocks the next member although the last one
-/// is still blocked.
-const PATIENT: &str = "--command-timeout=30m";
-
-/// The IDs of the members that have this alarm.
-fn alarms(facts: &Facts, name: &str) -> impl Iterator<Item = u64> {
-    let all = facts.endpoints.iter().flat_map(|endpoint| &endpoint.alarms);
-    all.filter(move |alarm| alarm.name == name).map(|alarm| alarm.member_id)
-}
-
-/// Reports the alarm CORRUPT. It stays when its member is removed.
-fn corruption(facts: &Facts) -> Option<Finding> {
-    alarms(facts, "CORRUPT").next()?;
-    let members = || facts.endpoints.iter().flat_map(|endpoint| &endpoint.members);
-    let is_removed = |id| id != 0 && members().next().is_some() && members().all(|member| member.id != id);
-    if alarms(facts, "CORRUPT").all(is_removed) {
-        let evidence = "alarm CORRUPT of a removed member: writes are refused until it is disarmed";
-        return Some(fail("space", evidence, ctl_at_voters(facts, "alarm disarm")));
-    }
-    Some(fail("space", "alarm CORRUPT: members have different data", ctl(facts, "endpoint hashkv --cluster")))
-}
-
-/// Checks the space quota and alarms.
-pub(super) fn space(facts: &Facts) -> Finding {
-    if let Some(finding) = corruption(facts) {
-        return finding;
-    }
-    let revision = statuses(facts).map(|(_, status)| status.revision).max().unwrap_or(0);
-    // A compaction fails if the revision is compacted already. The next step is needed then too.
-    let compact = ctl_at_voters(facts, &format!("compact --physical {revision} {PATIENT}"));
-    let defrag = ctl_at_voters(facts, &format!("defrag {PATIENT}"));
-    let shrink = format!("{compact}; {defrag}");
-    let learners = statuses(facts).filter(|(_, status)| status.is_learner).map(|(endpoint, _)| endpoint.url.as_str());
-    let about_learners: String = learners
-        .map(|url| format!("; the learner {url} refuses defrag, so stop it, and run `forebay utl defrag` there"))
-        .collect();
-    // A status from the metrics has no alarms.
-    let in_health = facts.endpoints.iter().any(|endpoint| endpoint.health.1.contains("NOSPACE"));
-    if in_health || alarms(facts, "NOSPACE").next().is_some() {
-        let next = format!("{shrink} && {}", ctl_at_voters(facts, "alarm disarm"));
-        let evidence = "alarm NOSPACE: all writes but deletes are refused (database space exceeded)";
-        return fail("space", format!("{evidence}{about_learners}"), next);
-    }
-    let permille = |endpoint, status: &Status| quota(endpoint, status).map_or(0, |quota| status.db_size * 1000 / quota);
-    // A gateway passes on the size of a member, but not the quota of etcd 3.5 and older.
-    let is_member = |endpoint: &Endpoint| endpoint.upstream().is_empty();
-    let has_members = statuses(facts).any(|(endpoint, _)| is_member(endpoint));
-    let sized =
-        statuses(facts).filter(|(endpoint, status)| is_member(endpoint) || status.quota.is_some() || !has_members);
-    let fullest = sized.max_by_key(|(endpoint, status)| (permille(endpoint, status), status.db_size));
-    let Some((endpoint, status)) = fullest else {
-        return skip("space", "no endpoint reports its size", ctl(facts, "endpoint status -w table"));
-    };
-    let percent = permille(endpoint, status) / 10;
-    let of_quota = quota(endpoint, status).map(|quota| format!("of {} ({percent} %)", bytes(quota as f64)));
-    let evidence = format!(
-        "{} {} at {}, {} of it in use",
-        bytes(status.db_size as f64),
-        of_quota.as_deref().unwrap_or("without a quota"),
-        endpoint.url,
-        bytes(status.db_size_in_use as f64)
-    );
-    let evidence = match quota(endpoint, status).is_some_and(|quota| status.db_size_in_use >= quota / 5 * 4) {
-        true => evidence + "; if a compaction does not lower that, delete keys or raise --quota-backend-bytes",
-        false => evidence,
-    };
-    let is_fragmented = status.db_size > 100 << 20 && status.db_size_in_use * 2 < status.db_size;
-    // A compaction makes watchers that are behind list again, so it is left out if free pages are enough.
-    let shrink = if is_fragmented { defrag } else { shrink };
-    let evidence =
-        if percent >= 80 || is_fragmented && status.is_learner { evidence + &about_learners } else { evidence };
-    match percent {
-        80.. if !is_member(endpoint) && status.quota.is_none() => {
-            let evidence = format!("{evidence}; the quota is assumed, because no member has told it");
-            warn("space", evidence, facts.access.ctl(&endpoint.url, "endpoint status -w table"))
-        }
-        95.. => fail("space", evidence, shrink),
-        80..95 => warn("space", evidence, shrink),
-        _ if is_fragmented && status.is_learner => warn("space", evidence, shrink),
-        _ if is_fragmented => warn("space", evidence, facts.access.ctl(&endpoint.url, &format!("defrag {PATIENT}"))),
-        _ => pass("space", evidence),
-    }
-}
-
-/// Returns the space quota of a member in bytes, or `None` if it has none.
-fn quota(endpoint: &Endpoint, status: &Status) -> Option<u64> {
-    let reported = endpoint.page.as_ref().and_then(|page| page.sum("etcd_server_quota_backend_bytes"));
-    // A negative quota switches it off.
-    let is_on = reported.is_none_or(|quota| quota >= 0.0);
-    let reported = reported.filter(|quota| *quota > 0.0).map(|quota| quota as u64);
-    is_on.then(|| status.quota.or(reported).unwrap_or(2 << 30))
 }
 
 /// Checks the memory limits of members, and the values that they read from disk.

@@ -4,6 +4,7 @@ mod clients;
 mod members;
 mod policies;
 mod resources;
+mod space;
 
 use std::{path::PathBuf, time::SystemTime};
 

@@ -1,17 +1,6 @@
-//! The checks of space, memory, disks and connections.
+//! The checks of memory, disks and connections.
 
 use super::*;
-
-#[test]
-fn a_database_without_a_quota_is_never_full() {
-    let finding = found("space", |facts| {
-        facts.endpoints.truncate(1);
-        facts.endpoints[0].page = Some(MetricsPage::parse("etcd_server_quota_backend_bytes -1\n"));
-        let status = facts.endpoints[0].status.as_mut().expect("a status");
-        (status.quota, status.db_size, status.db_size_in_use) = (None, 8 << 30, 8 << 30);
-    });
-    assert!(finding.verdict == CheckStatus::Pass && finding.evidence.contains("without a quota"), "{finding:?}");
-}
 
 #[test]
 fn a_member_without_memory_or_with_unreadable_values_is_found() {
@@ -77,44 +66,6 @@ fn a_port_without_memory_for_messages_is_found() {
     let both = "forebay_ports_at_memory_limit 1\nforebay_ports_at_connection_limit{limit=\"connections\"} 1\n";
     let evidence = found_by_gateway("connections", MetricsPage::parse(both)).evidence;
     assert!(evidence.contains("messages in transit") && evidence.contains("limit of connections"), "{evidence}");
-}
-
-#[test]
-fn space_that_runs_out_is_found() {
-    let alarm = |name: &str| {
-        let name = name.to_owned();
-        move |facts: &mut Facts| facts.endpoints[0].alarms.push(Alarm { name, member_id: 1 })
-    };
-    let finding = found("space", alarm("NOSPACE"));
-    assert!(finding.next.expect("commands").contains("alarm disarm"));
-    let with_learner = found("space", |facts| {
-        alarm("NOSPACE")(facts);
-        status(facts).is_learner = true;
-    });
-    assert!(with_learner.evidence.contains("the learner http://10.0.0.2:2379 refuses defrag"), "{with_learner:?}");
-    assert!(with_learner.next.is_some_and(|next| next.contains("10.0.0.3") && !next.contains("10.0.0.2")));
-    assert_eq!(verdict("space", alarm("CORRUPT")), CheckStatus::Fail);
-    let suggests_disarming = |member_id| {
-        let alarm = Alarm { name: "CORRUPT".into(), member_id };
-        found("space", |facts| facts.endpoints[0].alarms.push(alarm)).next.unwrap().contains("alarm disarm")
-    };
-    assert_eq!([0, 1, 99].map(suggests_disarming), [false, false, true], "only for a removed member");
-    assert_eq!(verdict("space", |facts| status(facts).db_size = (2 << 30) / 100 * 85), CheckStatus::Warn);
-    assert_eq!(verdict("space", |facts| status(facts).db_size = (2 << 30) / 100 * 97), CheckStatus::Fail);
-    let fragmented = |facts: &mut Facts| status(facts).db_size = 400 << 20;
-    assert!(found("space", fragmented).next.expect("a command").contains("defrag --command-timeout"));
-    let compacts = |in_use: u64| {
-        let finding =
-            found("space", |facts| (status(facts).db_size, status(facts).db_size_in_use) = (1900 << 20, in_use));
-        finding.next.expect("a command").contains("compact")
-    };
-    assert_eq!((compacts(100 << 20), compacts(1800 << 20)), (false, true));
-    let advises_deletes = |in_use: u64| {
-        let finding =
-            found("space", |facts| (status(facts).db_size, status(facts).db_size_in_use) = (1900 << 20, in_use));
-        finding.evidence.contains("delete keys or raise --quota-backend-bytes")
-    };
-    assert_eq!((advises_deletes(1200 << 20), advises_deletes(1800 << 20)), (false, true));
 }
 
 #[test]
