@@ -8,6 +8,7 @@
 //! - `watchdog` replaces a single connection whose member is frozen or has no leader.
 
 pub(super) mod address_change;
+mod address_rotation;
 pub(super) mod connect_error;
 pub(super) mod connection;
 pub(super) mod connector;

@@ -68,11 +68,25 @@ pub struct EndpointHealth {
     pub(super) error: Option<String>,
     /// True if the member is doubtful because it reports NOT_SERVING.
     pub(super) is_not_serving: bool,
+    /// True if the member is doubtful because it is a learner.
+    pub(super) is_learner: bool,
 }
 
 impl EndpointHealth {
     pub(super) fn of(rank: EndpointRank) -> EndpointHealth {
-        EndpointHealth { rank, status: None, cluster_id: 0, member_id: 0, error: None, is_not_serving: false }
+        EndpointHealth {
+            rank,
+            status: None,
+            cluster_id: 0,
+            member_id: 0,
+            error: None,
+            is_not_serving: false,
+            is_learner: false,
+        }
+    }
+
+    pub(super) fn of_learner() -> EndpointHealth {
+        EndpointHealth { is_learner: true, ..EndpointHealth::of(EndpointRank::Doubtful) }
     }
 
     /// The health of an endpoint whose probe has failed.

@@ -1,15 +1,6 @@
 //! Members that move to another IP address behind the same name.
 
-use std::{
-    future::ready,
-    io,
-    net::SocketAddr,
-    sync::{
-        Arc,
-        atomic::{AtomicUsize, Ordering},
-    },
-    time::Duration,
-};
+use std::{future::ready, io, net::SocketAddr, sync::Arc, time::Duration};
 
 use forebay_edge::Api;
 use forebay_gateway::{
@@ -31,7 +22,6 @@ struct MovingConnector {
     members: [FakeMember; 3],
     /// The members that the name stands for.
     listed: Mutex<Vec<u8>>,
-    opened: AtomicUsize,
     /// A member to which there is no route.
     unreachable: Mutex<Option<u8>>,
 }
@@ -47,9 +37,9 @@ impl Connector for MovingConnector {
         Box::pin(ready(Ok(self.listed.lock().iter().map(|&at| SocketAddr::from(([127, 0, 0, at], 2379))).collect())))
     }
 
-    /// Connects to the addresses in turn.
+    /// Tries only the first address.
     fn open(&self, _: &Address, found: Vec<SocketAddr>) -> BoxFuture<'static, io::Result<OpenedStream>> {
-        let peer = found[self.opened.fetch_add(1, Ordering::SeqCst) % found.len()];
+        let peer = found[0];
         let SocketAddr::V4(address) = peer else { unreachable!("all are of this kind") };
         let opened = match address.ip().octets()[3] {
             at if Some(at) == *self.unreachable.lock() => Err(io::ErrorKind::HostUnreachable.into()),
@@ -61,14 +51,40 @@ impl Connector for MovingConnector {
 
 /// Starts a gateway whose only endpoint is a name for these members, and writes through it.
 async fn behind_a_name(listed: &[u8], connections: usize) -> (Arc<MovingConnector>, Api) {
-    let (members, listed) = ([1, 2, 3].map(FakeMember::new), Mutex::new(listed.to_vec()));
+    with_members_behind_a_name([1, 2, 3].map(FakeMember::new), listed, connections).await
+}
+
+async fn with_members_behind_a_name(
+    members: [FakeMember; 3],
+    listed: &[u8],
+    connections: usize,
+) -> (Arc<MovingConnector>, Api) {
     let host =
-        Arc::new(MovingConnector { members, listed, opened: AtomicUsize::new(0), unreachable: Mutex::default() });
+        Arc::new(MovingConnector { members, listed: Mutex::new(listed.to_vec()), unreachable: Mutex::default() });
     let (gateway, pool, _) = remote_gateway(&Config::default(), "etcd", connections, host.clone());
     pool.ready().await;
     let api = gateway.api();
     assert_eq!(call(&api, request(PUT, "p")).await.status().0, 0);
     (host, api)
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_member_behind_a_name_gets_a_connection() {
+    let (host, _api) = behind_a_name(&[0, 1, 2], 3).await;
+    sleep(Duration::from_secs(3)).await;
+    assert_eq!(host.members.each_ref().map(FakeMember::connections), [1, 1, 1]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_learner_behind_a_name_of_several_members_gets_no_call() {
+    let members = [1, 2, 3].map(FakeMember::new);
+    members[0].set_status(|status| status.is_learner = true);
+    let (host, api) = with_members_behind_a_name(members, &[0, 1, 2], 3).await;
+    for _ in 0..100 {
+        assert_eq!(call(&api, request(PUT, "p")).await.status().0, 0);
+        sleep(Duration::from_millis(100)).await;
+    }
+    assert_eq!(host.members[0].received().len(), 0);
 }
 
 #[tokio::test(start_paused = true)]

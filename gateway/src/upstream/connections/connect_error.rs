@@ -65,6 +65,9 @@ pub enum ConnectError {
     /// The endpoint allows no streams.
     #[error("it accepts connections and allows no calls on them (SETTINGS_MAX_CONCURRENT_STREAMS is 0)")]
     NoStreams,
+    /// The name has several addresses, and the one that has accepted the connection is that of a learner.
+    #[error("of its addresses, only that of a learner has answered so far")]
+    Learner,
 }
 
 impl ConnectError {

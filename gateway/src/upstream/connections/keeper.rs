@@ -11,6 +11,7 @@ use tokio::{
 
 use super::{
     ConnectionSet,
+    address_rotation::{AddressRotation, has_other_member},
     connect_error::ConnectError,
     connection::{Connection, ConnectionDriver},
     lifecycle::{
@@ -87,7 +88,7 @@ pub(crate) async fn keep_connected(
     let (reports, mut reported) = mpsc::unbounded_channel();
     let mut lifecycle = ConnectionLifecycle::new(bounds, Instant::now().into_std());
     let mut handles: HashMap<ConnectionId, ConnectionHandle> = HashMap::new();
-    let mut tasks = JoinSet::new();
+    let (mut tasks, rotation) = (JoinSet::new(), Arc::<AddressRotation>::default());
     loop {
         let now = || Instant::now().into_std();
         let next = lifecycle.next(now(), &mut rand::rng());
@@ -95,7 +96,8 @@ pub(crate) async fn keep_connected(
             LifecycleAction::Open(id) => {
                 let (endpoint, connector) = (Arc::clone(&endpoint), Arc::clone(&connector));
                 let (config, via, reports) = (Arc::clone(&config), via.clone(), reports.clone());
-                let task = ConnectionTask { id, endpoint, connector, config, via, reports };
+                let task =
+                    ConnectionTask { id, endpoint, connector, rotation: Arc::clone(&rotation), config, via, reports };
                 handles.insert(id, ConnectionHandle { task: tasks.spawn(task.run()), connection: None });
                 continue;
             }
@@ -173,6 +175,7 @@ struct ConnectionTask {
     id: ConnectionId,
     endpoint: Arc<Endpoint>,
     connector: Arc<dyn Connector>,
+    rotation: Arc<AddressRotation>,
     config: Arc<PoolConfig>,
     via: HeaderValue,
     reports: mpsc::UnboundedSender<(ConnectionId, ConnectionReport)>,
@@ -212,32 +215,40 @@ impl ConnectionTask {
                 connection.retire();
                 (connection.has_served(), None)
             }
-            Err((phase, error)) => {
-                tracing::debug!(endpoint = %self.endpoint.address, %error, ?phase, "failed to connect");
-                let connect_error = ConnectError::of(phase, &error);
-                (false, Some(self.endpoint.diagnose(connect_error, &*self.connector).await))
-            }
+            Err(connect_error) => (false, Some(self.endpoint.diagnose(connect_error, &*self.connector).await)),
         };
         ConnectionEnd { id: self.id, has_served, connect_error }
     }
 
     /// Opens the connection and waits until the endpoint has answered a first probe.
-    async fn open(&self) -> Result<(Arc<Connection>, DriverTask), (ConnectionPhase, io::Error)> {
+    async fn open(&self) -> Result<(Arc<Connection>, DriverTask), ConnectError> {
         let address = &self.endpoint.address;
-        let found = self.connector.resolve(address).await.map_err(|error| (ConnectionPhase::Resolving, error))?;
+        let failed = |phase, error: io::Error| {
+            tracing::debug!(endpoint = %address, %error, ?phase, "failed to connect");
+            ConnectError::of(phase, &error)
+        };
+        let found = self.connector.resolve(address).await;
+        let mut found = found.map_err(|error| failed(ConnectionPhase::Resolving, error))?;
+        self.rotation.order(&mut found);
         self.report(ConnectionReport::Reached(ConnectionPhase::Connecting));
-        let opened = self.connector.open(address, found).await.map_err(|error| (ConnectionPhase::Connecting, error))?;
+        let opened = self.connector.open(address, found.clone()).await;
+        let opened = opened.map_err(|error| failed(ConnectionPhase::Connecting, error))?;
+        let has_other_member = opened.peer.is_some_and(|peer| has_other_member(&found, peer));
         let (connection, driver) = Connection::open(Arc::clone(&self.endpoint), opened, &self.config);
         self.report(ConnectionReport::Handshaking(Arc::clone(&connection)));
         let mut driving = DriverTask::start(driver);
         // Only the endpoint's SETTINGS tell whether the connection allows a call.
         connection.sender.begun().await;
         let health = probe(&connection, &self.via).await;
+        // Calls choose among endpoints, so they could not avoid a learner on one of an endpoint's connections.
+        if health.is_learner && has_other_member {
+            return Err(ConnectError::Learner);
+        }
         self.endpoint.check_cluster(&health).await;
         if connection.sender.is_closed() {
             // The probe failed because the connection ended. The driver knows the reason.
             let error = driving.ended().await.err().unwrap_or_else(|| io::ErrorKind::UnexpectedEof.into());
-            return Err((ConnectionPhase::Handshaking, error));
+            return Err(failed(ConnectionPhase::Handshaking, error));
         }
         self.report(ConnectionReport::Ready(health));
         Ok((connection, driving))

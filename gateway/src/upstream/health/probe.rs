@@ -74,44 +74,44 @@ pub(crate) async fn probe(connection: &Arc<Connection>, via: &http::HeaderValue)
     };
     match status {
         Ok(status) => {
-            let rank = match (status.is_learner, status.leader) {
-                (true, _) => EndpointRank::Doubtful,
-                (false, 0) => EndpointRank::Leaderless,
-                (false, _) => EndpointRank::Good,
+            let health = match (status.is_learner, status.leader) {
+                (true, _) => EndpointHealth::of_learner(),
+                (false, 0) => EndpointHealth::of(EndpointRank::Leaderless),
+                (false, _) => EndpointHealth::of(EndpointRank::Good),
             };
             let ResponseHeader { cluster_id, member_id, .. } = status.header.unwrap_or_default();
-            EndpointHealth { status: Some(Arc::new(status)), cluster_id, member_id, ..EndpointHealth::of(rank) }
+            EndpointHealth { status: Some(Arc::new(status)), cluster_id, member_id, ..health }
         }
         Err(status) if is_loop(&status) => EndpointHealth::of(EndpointRank::Ourselves),
         Err(status) if status.code() == Code::Unavailable => EndpointHealth::failed(&status),
         // With auth enabled, a member returns its status only to authenticated users.
         Err(status) if Error::UserEmpty.matches(&status) => {
-            let (header, rank) = tokio::join!(header_by_refusal(connection, via), rank_by_refusal(connection, via));
+            let (header, health) = tokio::join!(header_by_refusal(connection, via), health_by_refusal(connection, via));
             let ResponseHeader { cluster_id, member_id, .. } = header.unwrap_or_default();
-            EndpointHealth { cluster_id, member_id, ..EndpointHealth::of(rank) }
+            EndpointHealth { cluster_id, member_id, ..health }
         }
         // The member responds. Its refusal to return a status is no reason to avoid it.
         Err(_) => EndpointHealth::of(EndpointRank::Good),
     }
 }
 
-/// Finds the rank of a member by a read without a user. Before the member checks the user, it reports that it has no
+/// Finds the health of a member by a read without a user. Before the member checks the user, it reports that it has no
 /// leader or is a learner.
-async fn rank_by_refusal(connection: &Arc<Connection>, via: &http::HeaderValue) -> EndpointRank {
+async fn health_by_refusal(connection: &Arc<Connection>, via: &http::HeaderValue) -> EndpointHealth {
     let read = RangeRequest { key: "\0".into(), limit: 1, keys_only: true, ..Default::default() };
     let read_max = connection.endpoint.round_trip.extend(READ_MAX);
     let Ok(answered) = upstream_timeout(read_max, call_unary::<RangeResponse>(connection, RANGE, &read, via)).await
     else {
-        return EndpointRank::Leaderless;
+        return EndpointHealth::of(EndpointRank::Leaderless);
     };
     let refused = answered.err();
     let is_error = |error: Error| refused.as_ref().is_some_and(|status| error.matches(status));
     if is_error(Error::NoLeader) {
-        EndpointRank::Leaderless
+        EndpointHealth::of(EndpointRank::Leaderless)
     } else if is_error(Error::NotSupportedForLearner) {
-        EndpointRank::Doubtful
+        EndpointHealth::of_learner()
     } else {
-        EndpointRank::Good
+        EndpointHealth::of(EndpointRank::Good)
     }
 }
 
