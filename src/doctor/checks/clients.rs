@@ -59,11 +59,14 @@ pub(super) fn mirror(facts: &Facts) -> Option<Finding> {
 const QUOTA_WARN_PERCENT: f64 = 80.0;
 
 /// Checks the quotas of policies.
-pub(super) fn quotas(facts: &Facts) -> Option<Finding> {
+pub(super) fn quotas(facts: &Facts) -> Vec<Finding> {
+    let mut findings: Vec<Finding> = uncounted_quota(facts).into_iter().chain(uncountable_quota(facts)).collect();
     match fullest_quota(facts) {
-        Some(full) if full.verdict == CheckStatus::Fail => Some(full),
-        fullest => uncounted_quota(facts).or_else(|| uncountable_quota(facts)).or(fullest),
+        Some(full) if full.verdict == CheckStatus::Fail => findings.insert(0, full),
+        Some(fullest) if fullest.verdict == CheckStatus::Warn || findings.is_empty() => findings.push(fullest),
+        _ => {}
     }
+    findings
 }
 
 /// Returns true for `forebay server`, which has no operator API.

@@ -47,6 +47,11 @@ fn quotas_are_found_before_and_when_they_are_full() {
     let uncounted = found_by_gateway("quotas", MetricsPage::parse("forebay_quota_bytes_uncounted{quota=\"logs\"} 1\n"));
     assert_eq!(uncounted.verdict, CheckStatus::Warn);
     assert!(uncounted.evidence.contains("does not mirror the keys of logs"), "{}", uncounted.evidence);
+    let mut facts = healthy_cluster();
+    facts.endpoints[0].page = Some(quota(100, 1));
+    facts.endpoints[1].page = Some(MetricsPage::parse("forebay_quota_bytes_uncounted{quota=\"logs\"} 1\n"));
+    let verdicts: Vec<_> = quotas(&facts).iter().map(|finding| finding.verdict).collect();
+    assert_eq!(verdicts, [CheckStatus::Fail, CheckStatus::Warn], "a full quota hides no other problem");
     let refusals =
         MetricsPage::parse("forebay_admission_refused_total{reason=\"quota-uncountable\",rule=\"pods\"} 7\n");
     assert!(found_by_gateway("quotas", refusals).evidence.contains("has refused 7 writes"));
