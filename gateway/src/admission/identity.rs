@@ -9,6 +9,7 @@ use std::{
     hash::{BuildHasher, RandomState},
     net::{IpAddr, SocketAddr},
     sync::Arc,
+    time::{Duration, Instant},
 };
 
 use forebay_edge::{
@@ -24,6 +25,7 @@ use http::{
     header::{AUTHORIZATION, USER_AGENT},
 };
 use moka::{policy::EvictionPolicy, sync::Cache};
+use parking_lot::Mutex;
 
 use crate::{
     operator::admin_token::AdminToken,
@@ -45,11 +47,17 @@ const AGENT_BYTES_MAX: usize = 128;
 /// issued elsewhere has no user here, until `token_users` has found it.
 pub(crate) struct Identities {
     hasher: RandomState,
-    users: Cache<TokenId, Arc<str>>,
+    users: Cache<TokenId, Arc<TokenUser>>,
     /// See [`AdmissionConfig::has_certificate_users`](super::AdmissionConfig::has_certificate_users).
     has_certificate_users: bool,
     /// The limit for log lines about names from untrusted peers.
     untrusted_lines: LogLimiter,
+}
+
+struct TokenUser {
+    name: Arc<str>,
+    /// When the upstream began to refuse the token, and how often it has since. Accepting it once clears this.
+    refusals: Mutex<Option<(Instant, u32)>>,
 }
 
 /// The parts of a policy that are about client names.
@@ -116,7 +124,9 @@ impl Identities {
     pub(crate) fn new(has_certificate_users: bool) -> Identities {
         let users = Cache::builder()
             .max_capacity(TOKENS_MAX)
-            .weigher(|_, user: &Arc<str>| u32::try_from(1 + user.len() / NAME_BYTES_PER_TOKEN).unwrap_or(u32::MAX))
+            .weigher(|_, user: &Arc<TokenUser>| {
+                u32::try_from(1 + user.name.len() / NAME_BYTES_PER_TOKEN).unwrap_or(u32::MAX)
+            })
             // By default, a full cache would not admit a token before it was used several times.
             .eviction_policy(EvictionPolicy::lru())
             .build();
@@ -172,7 +182,7 @@ impl Identities {
         let tls = extensions.get::<TlsPeer>().or_else(|| extensions.get::<JsonTlsPeer>().map(|json| &json.0));
         let common_name = tls.and_then(|tls| tls.common_name.as_deref()).map(Arc::from);
         let user = match token {
-            Some(token) => self.users.get(&token),
+            Some(token) => self.users.get(&token).map(|user| Arc::clone(&user.name)),
             // The member gives a JSON client no rights for its certificate. But while auth is off, it needs none, and
             // must not escape its user's namespace and limits.
             None => common_name.clone().filter(|_| self.has_certificate_users),
@@ -206,12 +216,26 @@ impl Identities {
 
     /// Remembers the user of a token.
     pub(crate) fn remember(&self, token: TokenId, user: Arc<str>) {
-        self.users.insert(token, user);
+        self.users.insert(token, Arc::new(TokenUser { name: user, refusals: Mutex::default() }));
     }
 
-    /// Forgets a token that the upstream refused.
-    pub(crate) fn refused(&self, token: TokenId) {
-        self.users.invalidate(&token);
+    /// Records that the upstream has accepted a token.
+    pub(crate) fn accepted(&self, token: TokenId) {
+        if let Some(user) = self.users.get(&token) {
+            *user.refusals.lock() = None;
+        }
+    }
+
+    /// Forgets a token that the upstream keeps refusing, so that a revoked one cannot use up its user's limits. Single
+    /// refusals prove nothing: a member that has restarted or has another key refuses what the others accept.
+    pub(crate) fn refused(&self, token: TokenId, now: Instant) {
+        let Some(user) = self.users.get(&token) else { return };
+        let mut refusals = user.refusals.lock();
+        let (since, count) = refusals.get_or_insert((now, 0));
+        *count = count.saturating_add(1);
+        if *count >= REFUSALS_MIN && now.saturating_duration_since(*since) >= REFUSED_FOR_MIN {
+            self.users.invalidate(&token);
+        }
     }
 }
 
@@ -235,6 +259,10 @@ pub(crate) struct TokenId(u64);
 const TOKENS_MAX: u64 = 40_000;
 /// A token counts once more for every so many bytes in the name of its user.
 const NAME_BYTES_PER_TOKEN: usize = 256;
+/// A token is forgotten after this many refusals in a row, if they have lasted for [`REFUSED_FOR_MIN`]. In a burst,
+/// all refusals arrive before the first write has succeeded.
+const REFUSALS_MIN: u32 = 32;
+const REFUSED_FOR_MIN: Duration = Duration::from_secs(5);
 
 #[cfg(test)]
 mod tests {
@@ -326,7 +354,7 @@ mod tests {
         let (identities, name) = (Identities::new(false), "n".repeat(30_000));
         (0..2000).for_each(|index| identities.logged_in(&name, &format!("abc.{index}")));
         identities.users.run_pending_tasks();
-        let bytes: usize = identities.users.iter().map(|(_, user)| user.len()).sum();
+        let bytes: usize = identities.users.iter().map(|(_, user)| user.name.len()).sum();
         assert!((1 << 20..12 << 20).contains(&bytes), "{bytes}");
     }
 
@@ -337,7 +365,16 @@ mod tests {
         assert_eq!(identify().0.user, None);
         identities.logged_in("alice", "abc.7");
         assert_eq!(identify().0.user.as_deref(), Some("alice"));
-        identities.refused(identify().1.unwrap());
+        let (token, began) = (identify().1.unwrap(), Instant::now());
+        let refuse = |times, seconds| {
+            (0..times).for_each(|_| identities.refused(token, began + Duration::from_secs(seconds)));
+        };
+        refuse(1000, 0);
+        identities.accepted(token);
+        refuse(1, 10);
+        refuse(REFUSALS_MIN - 2, 60);
+        assert_eq!(identify().0.user.as_deref(), Some("alice"), "other members may accept it");
+        refuse(1, 60);
         assert_eq!(identify().0.user, None, "a token that the upstream refuses is nobody's");
     }
 }

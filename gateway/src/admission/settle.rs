@@ -224,10 +224,12 @@ impl<S: Deref<Target = AdmissionState>> AdmittedCall<S> {
     /// Records the status of the response.
     pub(super) fn record_status(&mut self, code: Code) {
         self.code = code;
-        if code == Code::Unauthenticated
-            && let Some(token) = self.admitted.token
-        {
-            self.shared.identities.refused(token);
+        // Some other methods succeed with any token.
+        let checks_token = matches!(self.admitted.rpc, Rpc::Range | Rpc::Put | Rpc::DeleteRange | Rpc::Txn);
+        match (self.admitted.token, code) {
+            (Some(token), Code::Unauthenticated) => self.shared.identities.refused(token, now()),
+            (Some(token), Code::Ok) if checks_token => self.shared.identities.accepted(token),
+            _ => {}
         }
     }
 

@@ -1,5 +1,7 @@
 //! The identity of a call, as the upstream sees it.
 
+use std::time::SystemTime;
+
 use base64::{Engine as _, prelude::BASE64_URL_SAFE_NO_PAD};
 use forebay_proto::Error;
 use http::{HeaderMap, HeaderName, HeaderValue, header::AUTHORIZATION};
@@ -86,6 +88,12 @@ impl CallerIdentity {
         self.claims()?["username"].as_str().map(str::to_owned)
     }
 
+    /// Returns true if the token is a JWT whose time has run out, so that no member accepts it.
+    pub(crate) fn has_expired(&self) -> bool {
+        let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
+        self.claims().is_some_and(|claims| claims["exp"].as_u64().is_none_or(|end| end <= now))
+    }
+
     fn claims(&self) -> Option<serde_json::Value> {
         let (claims, _signature) = self.0.as_ref()?.1.to_str().ok()?.split_once('.')?.1.split_once('.')?;
         serde_json::from_slice(&BASE64_URL_SAFE_NO_PAD.decode(claims).ok()?).ok()
@@ -102,6 +110,13 @@ impl CallerIdentity {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_jwt_shows_that_it_has_expired() {
+        let has_expired = |token: String| CallerIdentity::with_token(token.try_into().unwrap()).has_expired();
+        let jwt = |end: u64| format!("h.{}.s", BASE64_URL_SAFE_NO_PAD.encode(format!(r#"{{"exp":{end}}}"#)));
+        assert_eq!([jwt(1), jwt(1 << 40), "abc.7".to_owned()].map(has_expired), [true, false, false]);
+    }
 
     #[test]
     fn the_token_is_the_one_that_etcd_reads() {

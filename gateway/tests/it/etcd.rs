@@ -109,12 +109,17 @@ impl Cluster {
     /// Starts a cluster of one release and waits until all members serve. Returns `None` if the release is not
     /// installed.
     pub(crate) async fn start(release: &str, members: usize) -> Option<Cluster> {
+        Cluster::start_with(release, &vec![Vec::new(); members]).await
+    }
+
+    /// Like [`Cluster::start`], with more flags for each member.
+    pub(crate) async fn start_with(release: &str, flags: &[Vec<String>]) -> Option<Cluster> {
         let Some(binary) = etcd_binary(&format!("{release}/etcd")) else {
             report(&format!("skipped: etcd {release} is not installed; run conformance/install-peers.sh"));
             return None;
         };
         let local = || format!("http://{}", free_address().expect("a free port"));
-        let peers: Vec<String> = (0..members).map(|_| local()).collect();
+        let peers: Vec<String> = flags.iter().map(|_| local()).collect();
         let named: Vec<String> = peers.iter().enumerate().map(|(n, peer)| format!("m{n}={peer}")).collect();
         let mut cluster = Cluster { members: Vec::new() };
         for (n, peer) in peers.iter().enumerate() {
@@ -126,6 +131,7 @@ impl Cluster {
                 .args(["--name", &format!("m{n}"), "--initial-cluster", &named.join(","), "--log-level", "fatal"])
                 .args(["--listen-client-urls", &url, "--advertise-client-urls", &url])
                 .args(["--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer])
+                .args(&flags[n])
                 .stdout(Stdio::null())
                 .stderr(Stdio::null());
             let process = KillOnDrop(command.spawn().expect("etcd starts"));

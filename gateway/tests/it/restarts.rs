@@ -170,6 +170,47 @@ async fn a_snapshot_finishes_at_a_member_that_stops() {
     assert!(took < Duration::from_secs(5), "the member waited {took:?} for the client of the lock");
 }
 
+/// Adds the users root and alice, both with all rights, and returns a token of alice.
+async fn enable_auth_and_log_in(direct: &Api) -> String {
+    succeed(direct, "Auth/RoleAdd", pb::AuthRoleAddRequest { name: "root".into() }).await;
+    for name in ["root", "alice"] {
+        let add = pb::AuthUserAddRequest { name: name.into(), password: "secret".into(), ..Default::default() };
+        succeed(direct, "Auth/UserAdd", add).await;
+        let grant = pb::AuthUserGrantRoleRequest { user: name.into(), role: "root".into() };
+        succeed(direct, "Auth/UserGrantRole", grant).await;
+    }
+    succeed(direct, "Auth/AuthEnable", ()).await;
+    let login = pb::AuthenticateRequest { name: "alice".into(), password: "secret".into() };
+    pb::AuthenticateResponse::decode(succeed(direct, "Auth/Authenticate", login).await).unwrap().token
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_watcher_is_created_if_only_one_member_has_the_key_of_its_jwt() {
+    let _turn = CLUSTERS.lock().await;
+    let dir = tempfile::tempdir().unwrap();
+    let flags = ["new", "old", "old"].map(|key| {
+        let file = dir.path().join(key);
+        std::fs::write(&file, key).unwrap();
+        vec![format!("--auth-token=jwt,priv-key={},sign-method=HS256", file.display())]
+    });
+    let Some(cluster) = Cluster::start_with("3.7", &flags).await else { return };
+    let root = Credentials { name: "root".into(), password: "secret".into(), password_file: None };
+    let config =
+        Config { mirror: Some(MirrorConfig { user: Some(root), ..MirrorConfig::default() }), ..Config::default() };
+    let (gateway, _, registry) = tcp_gateway(&config, &cluster.urls().join(","));
+    wait_for_mirror(&registry).await;
+    let token = enable_auth_and_log_in(&connect(&cluster.urls()[0]).await.unwrap()).await;
+    for _ in 0..12 {
+        let (requests, body) = Writer::new();
+        let mut watch = with_body(WATCH, body);
+        watch.headers_mut().insert("token", token.parse().unwrap());
+        let mut responses = Reader::new(gateway.api().call(watch).await.into_body());
+        requests.send(watch_of_k()).await;
+        let created = next_response(&mut responses).await;
+        assert!(!created.canceled, "{created:?}");
+    }
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn watches_outlive_a_member_that_forgets_their_token_but_not_a_new_password() {
     let _turn = CLUSTERS.lock().await;
@@ -177,16 +218,7 @@ async fn watches_outlive_a_member_that_forgets_their_token_but_not_a_new_passwor
     let root = Credentials { name: "root".into(), password: "secret".into(), password_file: None };
     let mirror = MirrorConfig { user: Some(root), ..MirrorConfig::default() };
     let direct = connect(&cluster.urls()[0]).await.unwrap();
-    succeed(&direct, "Auth/RoleAdd", pb::AuthRoleAddRequest { name: "root".into() }).await;
-    for name in ["root", "alice"] {
-        let add = pb::AuthUserAddRequest { name: name.into(), password: "secret".into(), ..Default::default() };
-        succeed(&direct, "Auth/UserAdd", add).await;
-        let grant = pb::AuthUserGrantRoleRequest { user: name.into(), role: "root".into() };
-        succeed(&direct, "Auth/UserGrantRole", grant).await;
-    }
-    succeed(&direct, "Auth/AuthEnable", ()).await;
-    let login = pb::AuthenticateRequest { name: "alice".into(), password: "secret".into() };
-    let token = pb::AuthenticateResponse::decode(succeed(&direct, "Auth/Authenticate", login).await).unwrap().token;
+    let token = enable_auth_and_log_in(&direct).await;
     let as_alice = |mut request: Request| {
         request.headers_mut().insert("token", token.parse().unwrap());
         request

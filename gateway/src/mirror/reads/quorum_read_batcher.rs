@@ -289,7 +289,7 @@ impl BatcherState {
         Err(Status::unavailable("forebay: users or roles keep changing"))
     }
 
-    /// Sends the request of a round. If its refusal would be final, one member's word on a simple token is not enough.
+    /// Sends the request of a round. If its refusal would be final, one member's word on a token is not enough.
     async fn send(&self, batch_key: &BatchKey, checks: &ReadChecks) -> QuorumReadResult {
         let BatchKey { identity, serializable, kind, .. } = batch_key;
         let to_any_member = || checks.send(&self.caller, identity, *serializable, TIMEOUT);
@@ -301,7 +301,7 @@ impl BatcherState {
             return response;
         }
         match to_any_member().await {
-            Err(refusal) if Error::InvalidAuthToken.matches(&refusal) && identity.auth_revision().is_none() => {
+            Err(refusal) if Error::InvalidAuthToken.matches(&refusal) && !identity.has_expired() => {
                 let second = self.token_locator.ask_each_member(&self.caller, identity, checks, timeout);
                 second.boxed().await.unwrap_or(Err(refusal))
             }

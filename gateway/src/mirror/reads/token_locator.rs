@@ -1,5 +1,5 @@
-//! Finds a member that knows a simple token. A member forgets these when it restarts, which must not end the watches
-//! of all clients.
+//! Finds a member that accepts a token. A member forgets simple tokens when it restarts, and refuses the JWTs of others
+//! while their key is being changed. Neither must end the watches of all clients.
 //!
 //! These requests are always linearizable, because a member that is cut off still knows the tokens of an old password.
 
