@@ -94,10 +94,16 @@ impl Authority {
 
     /// An authority that `other` signed. It may sign only leaf certificates.
     pub fn below(other: &Authority, name: &str) -> Authority {
+        Authority::below_with(other, name, |_| {})
+    }
+
+    /// Like [`Authority::below`], with a certificate that differs from the usual one.
+    pub fn below_with(other: &Authority, name: &str, change: fn(&mut CertificateParams)) -> Authority {
         let mut params = CertificateParams::default();
         params.distinguished_name.push(DnType::CommonName, name);
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.serial_number = Some(SerialNumber::from(INTERMEDIATE_SERIAL));
+        change(&mut params);
         let issuer: &Issuer<'_, _> = &other.issuer;
         let issuer = CertifiedIssuer::signed_by(params, rcgen::KeyPair::generate().unwrap(), issuer).unwrap();
         Authority::from_issuer(issuer, tempfile::tempdir().unwrap())
