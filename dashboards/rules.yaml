@@ -81,6 +81,49 @@ groups:
             {{ $labels.instance }}: the certificate in {{ $labels.file }} has
             {{ if gt $value 0.0 }}{{ $value | humanizeDuration }} left{{ else }}expired{{ end }}.
           runbook_url: https://github.com/forebay/forebay/blob/main/dashboards/RUNBOOKS.md#forebaycertificateexpires
+      - alert: ForebayPeerRefusesConnections
+        expr: forebay_server_peer_probes_failed >= 3
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: A member cannot open new connections to a peer.
+          description: '{{ $labels.instance }} reaches {{ $labels.To }} only over open connections. Leases may expire, and a restart cuts it off.'
+          runbook_url: https://github.com/forebay/forebay/blob/main/dashboards/RUNBOOKS.md#forebaypeerrefusesconnections
+      - alert: ForebaySnapshotsFail
+        expr: increase(etcd_network_snapshot_send_failures[10m]) > 2
+        for: 10m
+        labels: {severity: critical}
+        annotations:
+          summary: A member does not catch up, because its snapshots fail.
+          description: '{{ $labels.instance }} keeps sending snapshots to {{ $labels.To }}, which serves no client and confirms no write.'
+          runbook_url: https://github.com/forebay/forebay/blob/main/dashboards/RUNBOOKS.md#forebaysnapshotsfail
+      - alert: ForebayHandshakesFail
+        expr: |-
+          rate(forebay_tls_handshakes_total{outcome="refused"}[5m])
+            > ignoring (outcome) clamp_min(rate(forebay_tls_handshakes_total{outcome="completed"}[5m]), 0.02)
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: Most TLS handshakes fail.
+          description: 'Most clients or peers that connect to {{ $labels.instance }} refuse its certificate, or it refuses theirs.'
+          runbook_url: https://github.com/forebay/forebay/blob/main/dashboards/RUNBOOKS.md#forebayhandshakesfail
+      - alert: ForebayCertificateRefused
+        expr: forebay_certificate_refused > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: A renewed certificate cannot be used.
+          description: '{{ $labels.instance }} cannot use {{ $labels.file }}, and would not start with it.'
+          runbook_url: https://github.com/forebay/forebay/blob/main/dashboards/RUNBOOKS.md#forebaycertificaterefused
+      - alert: ForebayBackupOld
+        # Only processes with --backups have the metric. A daily backup may be a few hours late.
+        expr: time() - max without (instance, pod, dir) (forebay_newest_backup_timestamp_seconds) > 36 * 3600
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: There is no recent backup.
+          description: 'No folder of --backups has a backup of the last 36 hours.'
+          runbook_url: https://github.com/forebay/forebay/blob/main/dashboards/RUNBOOKS.md#forebaybackupold
 
   - name: forebay-gateway
     rules:

@@ -503,3 +503,80 @@ tests:
       - {eval_time: 20m, alertname: ForebayQuotaUsedUp}
       - {eval_time: 20m, alertname: ForebayQuotaFillsSoon}
       - {eval_time: 20m, alertname: ForebayMirrorRebuilding}
+  - interval: 1m
+    input_series:
+      - series: 'forebay_server_peer_probes_failed{instance="m1", job="etcd", To="a1"}'
+        values: '0 2 0 15+15x5'
+    alert_rule_test:
+      - eval_time: 4m
+        alertname: ForebayPeerRefusesConnections
+      - eval_time: 6m
+        alertname: ForebayPeerRefusesConnections
+        exp_alerts:
+          - exp_labels: {instance: m1, job: etcd, To: a1, severity: critical}
+            exp_annotations:
+              summary: A member cannot open new connections to a peer.
+              description: 'm1 reaches a1 only over open connections. Leases may expire, and a restart cuts it off.'
+              runbook_url: https://github.com/forebay/forebay/blob/main/dashboards/RUNBOOKS.md#forebaypeerrefusesconnections
+  - interval: 1m
+    input_series:
+      - series: 'etcd_network_snapshot_send_failures{instance="m1", job="etcd", To="a1"}'
+        values: '1x19 3+2x20'
+    alert_rule_test:
+      - eval_time: 25m
+        alertname: ForebaySnapshotsFail
+      - eval_time: 35m
+        alertname: ForebaySnapshotsFail
+        exp_alerts:
+          - exp_labels: {instance: m1, job: etcd, To: a1, severity: critical}
+            exp_annotations:
+              summary: A member does not catch up, because its snapshots fail.
+              description: 'm1 keeps sending snapshots to a1, which serves no client and confirms no write.'
+              runbook_url: https://github.com/forebay/forebay/blob/main/dashboards/RUNBOOKS.md#forebaysnapshotsfail
+  - interval: 1m
+    input_series:
+      - series: 'forebay_tls_handshakes_total{instance="m1", job="etcd", outcome="refused"}'
+        values: '0+10x60'
+      - series: 'forebay_tls_handshakes_total{instance="m1", job="etcd", outcome="completed"}'
+        values: '0+20x30 600x30'
+    alert_rule_test:
+      - eval_time: 40m
+        alertname: ForebayHandshakesFail
+      - eval_time: 55m
+        alertname: ForebayHandshakesFail
+        exp_alerts:
+          - exp_labels: {instance: m1, job: etcd, severity: warning}
+            exp_annotations:
+              summary: Most TLS handshakes fail.
+              description: 'Most clients or peers that connect to m1 refuse its certificate, or it refuses theirs.'
+              runbook_url: https://github.com/forebay/forebay/blob/main/dashboards/RUNBOOKS.md#forebayhandshakesfail
+  - interval: 1m
+    input_series:
+      - series: 'forebay_certificate_refused{instance="m1", job="etcd", file="/a.crt"}'
+        values: '1x10'
+    alert_rule_test:
+      - eval_time: 3m
+        alertname: ForebayCertificateRefused
+      - eval_time: 6m
+        alertname: ForebayCertificateRefused
+        exp_alerts:
+          - exp_labels: {instance: m1, job: etcd, file: /a.crt, severity: warning}
+            exp_annotations:
+              summary: A renewed certificate cannot be used.
+              description: 'm1 cannot use /a.crt, and would not start with it.'
+              runbook_url: https://github.com/forebay/forebay/blob/main/dashboards/RUNBOOKS.md#forebaycertificaterefused
+  - interval: 1m
+    input_series:
+      - series: 'forebay_newest_backup_timestamp_seconds{instance="m1", job="etcd", dir="/b"}'
+        values: '0x2300'
+    alert_rule_test:
+      - eval_time: 36h30m
+        alertname: ForebayBackupOld
+      - eval_time: 38h
+        alertname: ForebayBackupOld
+        exp_alerts:
+          - exp_labels: {job: etcd, severity: warning}
+            exp_annotations:
+              summary: There is no recent backup.
+              description: 'No folder of --backups has a backup of the last 36 hours.'
+              runbook_url: https://github.com/forebay/forebay/blob/main/dashboards/RUNBOOKS.md#forebaybackupold

@@ -288,7 +288,7 @@ async fn start_member(config: &ServerConfig) -> anyhow::Result<StartedMember> {
     let (tls, peer_tls) = tls::member(config)?;
     let peer_ports = ports::peers(&config.listen_peer_urls, peer_tls, config.socket_reuse_port).await?;
     discover::cluster(config, &mut member_config).await?;
-    let limits = ListenerLimits { full_ports: peer_ports.full_ports.clone(), ..settings::member_limits(config) };
+    let limits = ListenerLimits { metrics: peer_ports.metrics.clone(), ..settings::member_limits(config) };
     let registry = registry(config.backups.as_deref())?;
     let member = forebay_server::start(member_config, peer_ports, &registry).await?;
     Ok(StartedMember { member, registry, bound, tls, limits })
@@ -349,7 +349,7 @@ fn serve(
     if let Some(admission) = &admission {
         admission.register(&options.names)?;
     }
-    limits.full_ports.register(registry)?;
+    limits.metrics.register(registry)?;
     file_metrics::register_certificates(certificates.clone(), registry)?;
     let max_message_bytes = options.max_message_bytes;
     let http = HttpHandler::new(grpc.clone(), probes.clone(), options.clone(), registry)?;

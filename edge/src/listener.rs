@@ -9,6 +9,7 @@ mod host;
 mod limit_alarm;
 mod limits;
 mod memory;
+mod metrics;
 mod ping_batcher;
 mod protocol_detection;
 mod request;
@@ -40,9 +41,9 @@ use self::{
 };
 pub use self::{
     drain::Drain,
-    limit_alarm::FullPortsGauges,
     limits::ListenerLimits,
     memory::{MemoryExhausted, MemoryPermit, RequestMemory, ResponseInProgress, SHORT, with_guard},
+    metrics::PortMetrics,
     request::{Peer, is_grpc},
 };
 pub(crate) use self::{host::without_default_port, memory::RequestBuffer};
@@ -176,6 +177,7 @@ async fn accept_connections(port: Port, service: Api, limits: ListenerLimits, dr
         tls,
         is_tls_optional,
         drain,
+        metrics: limits.metrics.clone(),
     };
     let server = Arc::new(server);
     let limiter = ConnectionLimiter::new(limits);

@@ -14,7 +14,7 @@ use std::{
 };
 
 use forebay_edge::{
-    listener::{self, Drain, FullPortsGauges, Listener, ListenerLimits, Port},
+    listener::{self, Drain, Listener, ListenerLimits, Port, PortMetrics},
     tls::Connector,
 };
 use forebay_keyspace::watch::Hub;
@@ -75,8 +75,8 @@ pub struct PeerPorts {
     pub ports: Vec<Port>,
     /// TLS for connections to members with https URLs.
     pub connector: Option<Connector>,
-    /// Shows that a port has reached a limit of connections. The caller registers it.
-    pub full_ports: FullPortsGauges,
+    /// The metrics of these ports. The caller registers them.
+    pub metrics: PortMetrics,
 }
 
 /// Starts a member. It answers its peers and its probes, but may serve clients only after [`Member::join`].
@@ -342,7 +342,7 @@ async fn start_from_files(
         spawn(upkeep::advance_first_election(member.clone()));
     }
     let service = PeerService::new(peers, receiver, member.clone());
-    serve_peers(peer_ports.ports, &peer_ports.full_ports, &service, timeouts, &member);
+    serve_peers(peer_ports.ports, &peer_ports.metrics, &service, timeouts, &member);
     if let Err(error) = metrics::collector::register(registry, &member) {
         member.stop().await;
         return Err(error.into());
@@ -518,13 +518,7 @@ fn spawn(task: impl Future<Output = ()> + Send + 'static) {
 }
 
 /// Serves requests of other members until this member stops.
-fn serve_peers(
-    ports: Vec<Port>,
-    full_ports: &FullPortsGauges,
-    service: &PeerService,
-    timeouts: Timeouts,
-    member: &Member,
-) {
+fn serve_peers(ports: Vec<Port>, metrics: &PortMetrics, service: &PeerService, timeouts: Timeouts, member: &Member) {
     for port in ports {
         if let Listener::Tcp(listener) = &port.listener
             && let Err(error) = timeouts.bound(listener)
@@ -532,7 +526,7 @@ fn serve_peers(
             tracing::warn!(%error, "cannot set timeouts on the peer port; unresponsive members will be detected late");
         }
         let closing = member.0.peers_closing.clone();
-        let limits = ListenerLimits { full_ports: full_ports.clone(), ..ListenerLimits::default() };
+        let limits = ListenerLimits { metrics: metrics.clone(), ..ListenerLimits::default() };
         spawn(listener::serve(port, service.clone(), limits, closing, PEER_GRACE));
     }
 }

@@ -78,6 +78,10 @@ fn fail(check: &'static str, evidence: impl Into<String>, next: impl Into<String
     Finding { verdict: CheckStatus::Fail, check, evidence: evidence.into(), next: Some(next.into()) }
 }
 
+/// A command that shows the last warnings and errors of members and gateways.
+const RECENT_WARNINGS: &str =
+    r#"journalctl -b -u etcd -u 'forebay-*' | grep -E '"level":"(warn|error|panic|fatal)"' | tail -n 50"#;
+
 /// Runs all checks, in the order in which an operator debugs.
 pub(super) fn examine(facts: &Facts) -> Vec<Finding> {
     let mut findings = Vec::new();
@@ -93,11 +97,7 @@ pub(super) fn examine(facts: &Facts) -> Vec<Finding> {
     }
     findings.push(match &facts.log {
         Some(found) => log(found),
-        None => skip(
-            "log",
-            "no --log file was given",
-            r#"journalctl -b -u etcd -u 'forebay-*' | grep -E '"level":"(warn|error|panic|fatal)"' | tail -n 50"#,
-        ),
+        None => skip("log", "no --log file was given", RECENT_WARNINGS),
     });
     let has_status = facts.endpoints.iter().any(|endpoint| endpoint.status.is_some());
     if has_status {

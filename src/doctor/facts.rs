@@ -200,6 +200,7 @@ pub(super) struct Alarm {
 /// Queries every endpoint, and then the other voters and the members behind gateways.
 pub(super) async fn ask(targets: &[Target], find: impl Fn(&str) -> Option<Target>, user: &str) -> Vec<Endpoint> {
     let mut endpoints = ask_all(targets, user).await;
+    try_token_of_first(targets, user, &mut endpoints).await;
     let same = |a: &str, b: &str| a.trim_end_matches('/') == b.trim_end_matches('/');
     let mut tried: Vec<String> = Vec::new();
     // An endpoint of a gateway may be another gateway, or a member that names further voters.
@@ -225,6 +226,27 @@ pub(super) async fn ask(targets: &[Target], find: impl Fn(&str) -> Option<Target
         others.retain(|other| other.status.as_ref().is_some_and(|status| is_expected(&other.url, status.member_id)));
         tried.extend(new);
         endpoints.append(&mut others);
+    }
+}
+
+/// Shows a token of the first endpoint to the others. Members with different keys each accept only their own tokens,
+/// which fails clients that use several.
+async fn try_token_of_first(targets: &[Target], user: &str, endpoints: &mut [Endpoint]) {
+    let is_usable = |endpoint: &Endpoint| endpoint.status.is_some() && endpoint.refused.is_none();
+    let mut usable: Vec<_> = targets.iter().zip(endpoints).filter(|(_, endpoint)| is_usable(endpoint)).collect();
+    let [(issuer, first), others @ ..] = &mut usable[..] else { return };
+    let cluster_id = |endpoint: &Endpoint| endpoint.status.as_ref().map(|status| status.cluster_id);
+    if others.is_empty() || others.iter().any(|(_, other)| cluster_id(other) != cluster_id(first)) {
+        return;
+    }
+    let Ok(Some(token)) = log_in(issuer, user).await else { return };
+    let read = json!({"key": "AA==", "count_only": true, "serializable": true});
+    for (target, endpoint) in others {
+        if let Err(error) = target.post("/v3/kv/range", &read, Some(&token)).await
+            && error.to_string() == Error::InvalidAuthToken.message()
+        {
+            endpoint.refused = Some(format!("a read with a token of {}: {error}", issuer.url));
+        }
     }
 }
 
@@ -314,16 +336,17 @@ async fn page(target: &Target, path: &str) -> Option<String> {
     target.get(path).await.ok().filter(|(status, _)| *status == 200).map(|(_, text)| text)
 }
 
+/// Returns a token for `NAME:PASSWORD`, or `None` without a password or without auth.
+async fn log_in(target: &Target, user: &str) -> anyhow::Result<Option<String>> {
+    let Some((name, password)) = user.split_once(':') else { return Ok(None) };
+    match target.post("/v3/auth/authenticate", &json!({"name": name, "password": password}), None).await {
+        Err(error) if error.to_string() == Error::AuthNotEnabled.message() => Ok(None),
+        answer => Ok(answer?["token"].as_str().map(str::to_owned)),
+    }
+}
+
 async fn api(target: &Target, user: &str, endpoint: &mut Endpoint, reads: usize) -> anyhow::Result<()> {
-    let token = match user.split_once(':') {
-        None => None,
-        Some((name, password)) => {
-            match target.post("/v3/auth/authenticate", &json!({"name": name, "password": password}), None).await {
-                Err(error) if error.to_string() == Error::AuthNotEnabled.message() => None,
-                answer => answer?["token"].as_str().map(str::to_owned),
-            }
-        }
-    };
+    let token = log_in(target, user).await?;
     let token = token.as_deref();
     let empty = json!({});
     let ask_status = || target.post("/v3/maintenance/status", &empty, token);

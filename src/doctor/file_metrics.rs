@@ -14,6 +14,11 @@ use super::{backups::newest_backup, certificate_files::CertificateFiles};
 /// The metric with the time of the newest backup. 0 means that the folder has none.
 pub(super) const NEWEST_BACKUP: &str = "forebay_newest_backup_timestamp_seconds";
 
+/// The metrics with the times of each certificate file, and with the files that the process refuses.
+pub(super) const NOT_BEFORE: &str = "forebay_certificate_not_before_timestamp_seconds";
+pub(super) const NOT_AFTER: &str = "forebay_certificate_not_after_timestamp_seconds";
+pub(super) const REFUSED: &str = "forebay_certificate_refused";
+
 /// How often the files are read.
 const INTERVAL: Duration = Duration::from_secs(60);
 
@@ -53,6 +58,7 @@ fn keep_updating(thread_name: &str, update: impl Fn() + Send + 'static) -> io::R
 struct ValidityGauges {
     not_before: IntGaugeVec,
     not_after: IntGaugeVec,
+    refused: IntGaugeVec,
 }
 
 impl ValidityGauges {
@@ -62,14 +68,9 @@ impl ValidityGauges {
             registry.register(Box::new(gauge.clone())).map(|()| gauge)
         };
         Ok(ValidityGauges {
-            not_before: gauge(
-                "forebay_certificate_not_before_timestamp_seconds",
-                "Time from which a certificate or CA of this process is valid.",
-            )?,
-            not_after: gauge(
-                "forebay_certificate_not_after_timestamp_seconds",
-                "Time at which a certificate or CA of this process expires.",
-            )?,
+            not_before: gauge(NOT_BEFORE, "Time from which a certificate or CA of this process is valid.")?,
+            not_after: gauge(NOT_AFTER, "Time at which a certificate or CA of this process expires.")?,
+            refused: gauge(REFUSED, "1 if the process cannot use a renewed certificate, and keeps the previous one.")?,
         })
     }
 
@@ -77,6 +78,10 @@ impl ValidityGauges {
     fn update(&self, files: &CertificateFiles) {
         let read = files.read();
         let refused: Vec<_> = files.refused().map(|(path, _)| path).collect();
+        self.refused.reset();
+        for path in &refused {
+            self.refused.with_label_values(&[&path.display().to_string()]).set(1);
+        }
         for (path, validity) in read.iter().filter(|(path, _)| !refused.contains(path)) {
             let file = path.display().to_string();
             self.not_before.with_label_values(&[&file]).set(validity.not_before);
@@ -112,10 +117,11 @@ mod tests {
         };
         assert_eq!(shown(), old);
         fs::copy(&renewed.certificate, &used.certificate).unwrap();
-        assert_eq!(shown(), old, "the key does not match yet");
+        let refused = || gauges.refused.with_label_values(&[used.certificate.to_str().unwrap()]).get();
+        assert_eq!((shown(), refused()), (old, 1), "the key does not match yet");
         fs::remove_file(&used.key).unwrap();
         assert_eq!(shown(), old, "the key is missing");
         fs::copy(&renewed.key, &used.key).unwrap();
-        assert_eq!(shown(), new);
+        assert_eq!((shown(), refused()), (new, 0));
     }
 }

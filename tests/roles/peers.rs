@@ -3,6 +3,7 @@
 use std::{
     fs,
     path::Path,
+    process::Command,
     time::{Duration, Instant},
 };
 
@@ -14,7 +15,7 @@ use rustix::process::Signal;
 use serde_json::Value;
 use tokio::{net::TcpStream, time::timeout};
 
-use crate::role::{Role, SYSTEM_CAS, exchange, free_port, request};
+use crate::role::{Role, SYSTEM_CAS, exchange, forebay, free_port, program, request};
 
 /// Repeats a request until the response is as expected.
 async fn eventually(what: &str, role: &Role, path: &str, body: &str, wanted: impl Fn(&str) -> bool) {
@@ -78,6 +79,57 @@ async fn members_accept_only_peers_signed_by_their_ca() {
     ours.sign("m3", &CertificateSpec::good(""));
     members[2].ready();
     eventually("a read of the third", &members[2], "/v3/kv/range", READ, |a| a.contains("YmFy")).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_peer_certificate_that_was_renewed_by_another_ca_is_reported_while_raft_goes_on() {
+    let dir = tempfile::tempdir().unwrap();
+    let (ours, theirs) = (Authority::new_in(dir.path(), "ours"), Authority::new_in(dir.path(), "theirs"));
+    let cluster = ["m1", "m2"].map(|name| (name.to_owned(), free_port()));
+    let [_, used] = ["m1", "m2"].map(|name| ours.sign(name, &CertificateSpec::good("")));
+    let mut members = cluster.each_ref().map(|(name, port)| member(dir.path(), &ours, name, &cluster, *port));
+    members.iter_mut().for_each(Role::ready);
+    let wrong = theirs.sign("m2", &CertificateSpec::good(""));
+    fs::copy(&wrong.key, &used.key).unwrap();
+    fs::copy(&wrong.certificate, &used.certificate).unwrap();
+
+    let is_reported = |findings: &str| findings.contains("cannot open new connections to member");
+    eventually("a finding", &members[0], "/forebay/v1/doctor", "", is_reported).await;
+    members[0].wait_for_log("new connections to a peer fail", 10).await;
+    let metrics = members[1].ask_plain("/metrics", "").await;
+    let refused =
+        metrics.lines().find_map(|line| line.strip_prefix(r#"forebay_tls_handshakes_total{outcome="refused"} "#));
+    assert!(refused.unwrap().parse::<u64>().unwrap() >= 3, "{refused:?}");
+
+    ours.sign("m2", &CertificateSpec::good(""));
+    let is_over = |page: &str| {
+        page.lines().any(|line| line.starts_with("forebay_server_peer_probes_failed") && line.ends_with(" 0"))
+    };
+    eventually("a probe succeeds", &members[0], "/metrics", "", is_over).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_doctor_finds_members_with_different_keys_for_tokens() {
+    for (keys, is_reported) in [(["a", "b"], true), (["a", "a"], false)] {
+        let dir = tempfile::tempdir().unwrap();
+        let mut members = pair_with(
+            dir.path(),
+            keys.map(|key| {
+                let file = dir.path().join(key);
+                fs::write(&file, key).unwrap();
+                format!("--auth-token=jwt,priv-key={},sign-method=HS256", file.display())
+            }),
+        );
+        members.iter_mut().for_each(Role::ready);
+        let [first, second] = members.each_ref().map(|member| format!("127.0.0.1:{}", member.port));
+        for words in ["user add root:secret", "user grant-role root root", "auth enable"] {
+            forebay(dir.path(), &format!("ctl --endpoints={first} {words}")).unwrap();
+        }
+        let endpoints = format!("--endpoints={first},{second}");
+        let doctor = Command::new(program()).args(["doctor", "--user=root:secret", &endpoints]).output();
+        let page = String::from_utf8(doctor.unwrap().stdout).unwrap();
+        assert_eq!(page.contains("keys probably differ"), is_reported, "{page}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -147,6 +199,11 @@ async fn a_member_that_waits_for_a_quorum_answers_its_probes() {
 
 /// Starts the two members of a cluster, each with its `--initial-cluster-token`.
 fn pair(dir: &Path, tokens: [&str; 2]) -> [Role; 2] {
+    pair_with(dir, tokens.map(|token| format!("--initial-cluster-token={token}")))
+}
+
+/// Starts the two members of a cluster, each with a flag of its own.
+fn pair_with(dir: &Path, flags: [String; 2]) -> [Role; 2] {
     let urls = [(); 2].map(|()| format!("http://127.0.0.1:{}", free_port()));
     [0, 1].map(|number| {
         let args = [
@@ -154,7 +211,7 @@ fn pair(dir: &Path, tokens: [&str; 2]) -> [Role; 2] {
             format!("--listen-peer-urls={}", urls[number]),
             format!("--initial-advertise-peer-urls={}", urls[number]),
             format!("--initial-cluster=m0={},m1={}", urls[0], urls[1]),
-            format!("--initial-cluster-token={}", tokens[number]),
+            flags[number].clone(),
         ];
         Role::spawn(dir, &format!("m{number}"), "server", "http", &args)
     })

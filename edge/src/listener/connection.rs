@@ -28,6 +28,7 @@ use super::{
     connection_limiter::ConnectionPermit,
     drain::Drain,
     limits::ListenerLimits,
+    metrics::PortMetrics,
     ping_batcher::{BatchedSocket, SLOT},
     protocol_detection::{DetectedProtocol, PROXY_PROTOCOL, detect_protocol, is_proxy_protocol},
     request::{ConnectionContext, content_type_is_grpc},
@@ -58,6 +59,7 @@ pub(super) struct ListenerContext {
     pub(super) tls: Option<Acceptor>,
     pub(super) is_tls_optional: bool,
     pub(super) drain: Drain,
+    pub(super) metrics: PortMetrics,
 }
 
 impl ListenerContext {
@@ -87,10 +89,17 @@ impl ListenerContext {
         };
         match handshake {
             Ok(Ok((stream, tls))) => {
+                self.metrics.handshakes_completed.inc();
                 self.serve_http(stream, BytesMut::new(), Some(deadline), address, Some(tls), permit).await;
             }
             // Health checks of load balancers connect and close without a byte.
-            Ok(Err(error)) if error.kind() != io::ErrorKind::UnexpectedEof => log_rejection(&error, address),
+            Ok(Err(error)) if error.kind() != io::ErrorKind::UnexpectedEof => {
+                // Some end with a reset, which is an error of the system.
+                if error.raw_os_error().is_none() {
+                    self.metrics.handshakes_refused.inc();
+                }
+                log_rejection(&error, address);
+            }
             Ok(Err(error)) => tracing::debug!(%error, peer = %address, "rejected connection"),
             Err(_) => tracing::debug!(peer = %address, "the TLS handshake timed out"),
         }

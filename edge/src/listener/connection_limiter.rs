@@ -21,12 +21,13 @@ use parking_lot::Mutex;
 use tokio::{sync::Notify, time::Instant};
 
 use super::{
-    limit_alarm::{ConnectionLimit, LimitAlarm},
+    limit_alarm::LimitAlarm,
     limits::ListenerLimits,
     memory::{
         backlog::{ConnectionBacklog, ListenerBacklog},
         budget::MemoryBudget,
     },
+    metrics::ConnectionLimit,
 };
 
 /// A connection counts as reused if its requests end this far apart. A leaked connection has only one short burst.
@@ -121,7 +122,7 @@ impl ConnectionActivity {
 impl ConnectionLimiter {
     pub(super) fn new(limits: ListenerLimits) -> Arc<ConnectionLimiter> {
         let (budget, backlog) = (MemoryBudget::new(&limits), ListenerBacklog::new(limits.max_backlog_bytes));
-        let alarm = Mutex::new(LimitAlarm::new(&limits.full_ports));
+        let alarm = Mutex::new(LimitAlarm::new(&limits.metrics));
         let (start, connections) = (Instant::now(), Mutex::default());
         Arc::new(ConnectionLimiter { limits, budget, backlog, alarm, start, connections })
     }
@@ -354,7 +355,7 @@ mod tests {
     async fn a_client_keeps_its_connection_between_short_calls() {
         let registry = prometheus::Registry::new();
         let limiter = limiter(ListenerLimits { max_connections: 1, ..ListenerLimits::default() });
-        limiter.limits.full_ports.register(&registry).unwrap();
+        limiter.limits.metrics.register(&registry).unwrap();
         let full_ports = || registry.gather()[0].get_metric()[0].get_gauge().get_value();
         assert!(limiter.has_room());
         assert_eq!(full_ports(), 0.0);

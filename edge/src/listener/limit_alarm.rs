@@ -4,52 +4,13 @@
 
 use std::time::Duration;
 
-use prometheus::{IntGauge, IntGaugeVec, Opts, Registry};
+use prometheus::IntGauge;
 use tokio::time::Instant;
+
+use super::metrics::{ConnectionLimit, LIMIT_NAMES, PortMetrics};
 
 /// An alarm ends once its limit was not reached for this long.
 const QUIET_MIN: Duration = Duration::from_secs(60);
-
-/// A limit of connections.
-#[derive(Clone, Copy)]
-pub(super) enum ConnectionLimit {
-    Port,
-    Address,
-    OpenFiles,
-}
-
-/// The name of each [`ConnectionLimit`] in the log and in the gauge.
-const NAMES: [&str; 3] = ["connections", "connections_per_address", "open_files"];
-
-/// The numbers of ports that have recently reached each limit. Clones share them.
-#[derive(Clone, Debug)]
-pub struct FullPortsGauges {
-    connections: IntGaugeVec,
-    memory: IntGauge,
-}
-
-impl Default for FullPortsGauges {
-    fn default() -> FullPortsGauges {
-        let help = "Ports that have reached a limit of connections in the last minute, by limit.";
-        let connections = IntGaugeVec::new(Opts::new("forebay_ports_at_connection_limit", help), &["limit"]);
-        let connections = connections.expect("invariant: the names are valid");
-        for name in NAMES {
-            connections.with_label_values(&[name]);
-        }
-        let help =
-            "Ports that have refused a request in the last minute, because messages in transit fill their memory.";
-        let memory = IntGauge::new("forebay_ports_at_memory_limit", help).expect("invariant: the name is valid");
-        FullPortsGauges { connections, memory }
-    }
-}
-
-impl FullPortsGauges {
-    /// Adds the gauges to a metrics page.
-    pub fn register(&self, registry: &Registry) -> prometheus::Result<()> {
-        registry.register(Box::new(self.connections.clone()))?;
-        registry.register(Box::new(self.memory.clone()))
-    }
-}
 
 /// The alarm of one port for one limit.
 struct Alarm {
@@ -76,23 +37,23 @@ impl Alarm {
 
 /// The alarms of one port.
 pub(super) struct LimitAlarm {
-    connections: [Alarm; NAMES.len()],
+    connections: [Alarm; LIMIT_NAMES.len()],
     memory: Alarm,
 }
 
 impl LimitAlarm {
-    pub(super) fn new(gauges: &FullPortsGauges) -> LimitAlarm {
+    pub(super) fn new(metrics: &PortMetrics) -> LimitAlarm {
         let alarm = |gauge| Alarm { gauge, last_reached: None };
         LimitAlarm {
-            connections: NAMES.map(|name| alarm(gauges.connections.with_label_values(&[name]))),
-            memory: alarm(gauges.memory.clone()),
+            connections: LIMIT_NAMES.map(|name| alarm(metrics.connections.with_label_values(&[name]))),
+            memory: alarm(metrics.memory.clone()),
         }
     }
 
     /// Records that a limit of connections was reached.
     pub(super) fn raise(&mut self, limit: ConnectionLimit) {
         if self.connections[limit as usize].raise() {
-            let limit = NAMES[limit as usize];
+            let limit = LIMIT_NAMES[limit as usize];
             tracing::warn!(limit, "too many connections; new ones replace idle ones, wait or are refused");
         }
     }
@@ -109,7 +70,7 @@ impl LimitAlarm {
 
     /// Ends the alarms whose time is over.
     pub(super) fn expire(&mut self) {
-        for (alarm, limit) in self.connections.iter_mut().zip(NAMES) {
+        for (alarm, limit) in self.connections.iter_mut().zip(LIMIT_NAMES) {
             if alarm.expire() {
                 tracing::info!(limit, "there is room for connections again");
             }
@@ -126,8 +87,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn an_alarm_counts_once_and_ends_a_minute_after_its_last_cause() {
-        let gauges = FullPortsGauges::default();
-        let mut alarm = LimitAlarm::new(&gauges);
+        let metrics = PortMetrics::default();
+        let mut alarm = LimitAlarm::new(&metrics);
         for (is_reached, active) in [(false, 0), (true, 1), (true, 1), (false, 0), (false, 0)] {
             if is_reached {
                 alarm.raise(ConnectionLimit::OpenFiles);
@@ -135,8 +96,8 @@ mod tests {
             }
             tokio::time::advance(Duration::from_secs(40)).await;
             alarm.expire();
-            assert_eq!(NAMES.map(|name| gauges.connections.with_label_values(&[name]).get()), [0, 0, active]);
-            assert_eq!(gauges.memory.get(), active);
+            assert_eq!(LIMIT_NAMES.map(|name| metrics.connections.with_label_values(&[name]).get()), [0, 0, active]);
+            assert_eq!(metrics.memory.get(), active);
         }
     }
 }

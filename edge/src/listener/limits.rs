@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::limit_alarm::FullPortsGauges;
+use super::metrics::PortMetrics;
 
 /// The limits for clients. The defaults protect against hostile clients. With larger values, a single client can use
 /// more of the process.
@@ -28,8 +28,8 @@ pub struct ListenerLimits {
     pub max_opening: usize,
     /// Open connections from one address. `None` sets no limit, because a proxy has one address and many clients.
     pub max_connections_per_source: Option<usize>,
-    /// Shows that a limit of connections, of open files or of memory is reached.
-    pub full_ports: FullPortsGauges,
+    /// Shows that a limit of connections, of open files or of memory is reached, and counts TLS handshakes.
+    pub metrics: PortMetrics,
     /// How long a connection may have no requests. gRPC clients reconnect by themselves.
     pub idle_timeout: Duration,
     /// Memory for long responses that are being sent and for long requests that are being received. With the overhead
@@ -60,7 +60,7 @@ impl Default for ListenerLimits {
             max_connections: 10_000,
             max_opening: 2_000,
             max_connections_per_source: None,
-            full_ports: FullPortsGauges::default(),
+            metrics: PortMetrics::default(),
             idle_timeout: Duration::from_secs(30 * 60),
             max_answer_bytes: 128 << 20,
             max_backlog_bytes: 128 << 20,

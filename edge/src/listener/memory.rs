@@ -526,7 +526,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn the_operator_learns_of_a_refused_read_but_not_of_one_that_waits() {
         let (limits, registry) = (ListenerLimits::default(), prometheus::Registry::new());
-        limits.full_ports.register(&registry).unwrap();
+        limits.metrics.register(&registry).unwrap();
         let ports_at_limit = || registry.gather()[1].get_metric()[0].get_gauge().get_value();
         let bytes = limits.max_answer_bytes;
         let memory = RequestMemory::new(ConnectionLimiter::new(limits).take([127, 0, 0, 1].into()).unwrap());

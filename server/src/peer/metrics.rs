@@ -13,6 +13,7 @@ pub(crate) struct PeerMetrics {
     pub(super) sent_failures: IntCounterVec,
     pub(super) received_failures: IntCounterVec,
     pub(super) round_trip_seconds: HistogramVec,
+    pub(super) probes_failed: IntGaugeVec,
     pub(super) snapshots_sent: IntCounterVec,
     pub(super) snapshots_sent_failures: IntCounterVec,
     pub(super) snapshots_received: IntCounterVec,
@@ -40,6 +41,9 @@ impl PeerMetrics {
                 .buckets(exponential_buckets(0.0001, 2.0, 16)?);
         let round_trip_seconds = HistogramVec::new(round_trip, &["To"])?;
         registry.register(Box::new(round_trip_seconds.clone()))?;
+        let help = "Probes in a row that the member has not answered, although its raft streams are open.";
+        let probes_failed = IntGaugeVec::new(Opts::new("forebay_server_peer_probes_failed", help), &["To"])?;
+        registry.register(Box::new(probes_failed.clone()))?;
         Ok(PeerMetrics {
             known: gauge("etcd_network_known_peers", "1 for each member, including this one; 0 after its removal.")?,
             active: gauge("etcd_network_active_peers", "1 while the member is reachable, else 0.")?,
@@ -61,6 +65,7 @@ impl PeerMetrics {
                 "From",
             )?,
             round_trip_seconds,
+            probes_failed,
             snapshots_sent: counter(
                 "etcd_network_snapshot_send_success",
                 "Snapshots sent to the member successfully.",

@@ -8,7 +8,11 @@ use std::{
 use serde::Deserialize;
 use time::{Date, Month, OffsetDateTime, UtcOffset};
 
-use super::{client::IO_TIMEOUT, id_text, link::Link};
+use super::{
+    client::{ClientError, IO_TIMEOUT},
+    id_text,
+    link::Link,
+};
 
 pub(super) const PATH: &str = "/raft/probing";
 const PROBE_INTERVAL: Duration = Duration::from_secs(4);
@@ -16,22 +20,51 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(4);
 /// JWT or a certificate expires.
 const DRIFT_MAX: Duration = Duration::from_secs(1);
 const WARNING_INTERVAL: Duration = Duration::from_secs(300);
+/// The number of failed probes in a row at which a warning is logged.
+const FAILURES_LOGGED: i64 = 3;
 
 /// Returns the body of the response to a probe.
 pub(super) fn response() -> String {
     format!("{{\"OK\":true,\"Now\":\"{}\"}}\n", format_time(SystemTime::now()))
 }
 
+/// Counts failed probes of a member whose streams are open. Raft goes on then, as after a wrong certificate was
+/// installed, but snapshots and the renewals of leases need new connections. Dropping this removes the metric.
+struct ProbeFailures<'l> {
+    link: &'l Link,
+    in_a_row: i64,
+}
+
+impl ProbeFailures<'_> {
+    fn record(&mut self, began: Instant, error: Option<&ClientError>) {
+        let was_active = self.link.active_since().is_some_and(|since| since <= began);
+        let (error, id) = (error.filter(|_| was_active), id_text(self.link.id));
+        self.in_a_row = if error.is_some() { self.in_a_row + 1 } else { 0 };
+        self.link.network.metrics.probes_failed.with_label_values(&[&id]).set(self.in_a_row);
+        if let Some(error) = error.filter(|_| self.in_a_row == FAILURES_LOGGED) {
+            tracing::warn!(remote_peer_id = id, %error, "new connections to a peer fail, although the open ones work");
+        }
+    }
+}
+
+impl Drop for ProbeFailures<'_> {
+    fn drop(&mut self) {
+        // This fails if no probe has ended yet.
+        let _ = self.link.network.metrics.probes_failed.remove_label_values(&[&id_text(self.link.id)]);
+    }
+}
+
 /// Probes a member until the future is dropped.
 pub(super) async fn probe(link: Arc<Link>) {
     let mut ticks = tokio::time::interval(PROBE_INTERVAL);
     let mut next_warning = Instant::now();
-    let mut has_answered = false;
+    let (mut has_answered, mut failures) = (false, ProbeFailures { link: &link, in_a_row: 0 });
     loop {
         ticks.tick().await;
         let (began, sent_at) = (Instant::now(), SystemTime::now());
         let url = link.url();
         let response = link.network.client.get(&url, PATH, IO_TIMEOUT).await;
+        failures.record(began, response.as_ref().err());
         let had_answered = std::mem::replace(&mut has_answered, response.is_ok());
         let Ok(response) = response else {
             // Open streams do not notice that their URL takes no new requests.

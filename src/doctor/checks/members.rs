@@ -2,9 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use forebay_proto::Error;
 use forebay_server::{membership::releases, version::Version};
 
-use super::{Finding, all, ctl, fail, pass, skip, skip_without_metrics, statuses, warn};
+use super::{Finding, RECENT_WARNINGS, all, ctl, fail, pass, skip, skip_without_metrics, statuses, warn};
 use crate::doctor::{
     command::{on_host, shell},
     facts::{Endpoint, Facts, Member, PEER_PORT, Status, host},
@@ -117,12 +118,21 @@ pub(super) fn members(facts: &Facts) -> Vec<Finding> {
     let is_refused = |endpoint: &&Endpoint| endpoint.refused.is_some() && endpoint.why_without_json().is_none();
     if let Some(refused) = facts.endpoints.iter().find(is_refused) {
         let why = refused.refused.as_deref().unwrap_or_default();
-        let next = if is_about_auth(why) {
+        // The doctor has just got the token, so another password would not help.
+        let is_about_keys = why.contains(Error::InvalidAuthToken.message());
+        let cause = if is_about_keys {
+            "; the token is new, so the members' --auth-token or its keys probably differ"
+        } else {
+            ""
+        };
+        let next = if is_about_keys {
+            on_host(host(&refused.url), "ps -o args= -C etcd,forebay")
+        } else if is_about_auth(why) {
             facts.access.doctor_as_root(&all(facts))
         } else {
             facts.access.ctl(&refused.url, "endpoint status -w table")
         };
-        findings.push(warn("api", format!("{}: {why}", refused.url), next));
+        findings.push(warn("api", format!("{}: {why}{cause}", refused.url), next));
     } else if let Some((url, why)) = without_json(facts) {
         findings.push(skip("api", format!("{url}: {why}"), facts.access.ctl(url, "endpoint status -w table")));
     }
@@ -136,8 +146,31 @@ pub(super) fn members(facts: &Facts) -> Vec<Finding> {
     }));
     findings.extend(leader(facts));
     findings.extend(unstarted_second_voter(facts).or_else(|| quorum(facts)));
+    findings.extend(failing_probes(facts));
     findings.extend(divergence(facts));
     findings
+}
+
+/// Finds a member that cannot open new connections to a peer, while raft goes on over the open ones.
+fn failing_probes(facts: &Facts) -> Option<Finding> {
+    facts.endpoints.iter().find_map(|endpoint| {
+        let mut probes = endpoint.page.as_ref()?.samples("forebay_server_peer_probes_failed");
+        let (labels, _) = probes.find(|(_, in_a_row)| *in_a_row >= 3.0)?;
+        let evidence = format!(
+            "{} cannot open new connections to member {}, so leases may expire; restart no member before that is \
+             mended. Its log has the reason, usually a peer certificate or a firewall",
+            endpoint.url,
+            labels.get("To")
+        );
+        Some(fail("members", evidence, on_host(host(&endpoint.url), RECENT_WARNINGS)))
+    })
+}
+
+/// Returns how many snapshots for a member have failed since its peers were started.
+fn failed_snapshots(facts: &Facts, member: &Member) -> f64 {
+    let pages = facts.endpoints.iter().filter_map(|endpoint| endpoint.page.as_ref());
+    let failures = pages.flat_map(|page| page.samples("etcd_network_snapshot_send_failures"));
+    failures.filter(|(labels, _)| labels.get("To") == format!("{:x}", member.id)).map(|(_, count)| count).sum()
 }
 
 /// Checks that members have the same revision after the same entry.
@@ -264,8 +297,12 @@ fn quorum(facts: &Facts) -> Option<Finding> {
         warn("members", evidence, on_host(&learner.host, SERVICES))
     } else if let Some(member) = silent.first().filter(|_| answered.len() > 1) {
         // etcd still counts a peer as active while that process is frozen.
-        let evidence = format!("{} does not answer, although other voters do; it may hang", member.name);
-        warn("members", evidence, on_host(&member.host, SERVICES))
+        let (cause, next) = match failed_snapshots(facts, member) {
+            failed @ 2.0.. => (format!("{failed} snapshots for it have failed, and its log says why"), RECENT_WARNINGS),
+            _ => ("it may hang".to_owned(), SERVICES),
+        };
+        let evidence = format!("{} does not answer, although other voters do; {cause}", member.name);
+        warn("members", evidence, on_host(&member.host, next))
     } else if voters.is_multiple_of(2) {
         let evidence = format!("{voters} voters tolerate the loss of {tolerated}, no more than {} would", voters - 1);
         warn("members", evidence, next)

@@ -68,8 +68,20 @@ fn found(check: &str, change: impl FnOnce(&mut Facts)) -> Finding {
 fn assert_can_be_pasted(command: &str) {
     let read = std::process::Command::new("sh").args(["-n", "-c", command]).output().expect("a shell");
     assert!(read.status.success(), "{command}: {}", String::from_utf8_lossy(&read.stderr));
-    let programs =
-        ["forebay ", "curl ", "systemctl ", "ssh ", "journalctl ", "grep ", "ls ", "df ", "top ", "vmstat ", "getent "];
+    let programs = [
+        "forebay ",
+        "curl ",
+        "systemctl ",
+        "ssh ",
+        "journalctl ",
+        "grep ",
+        "ls ",
+        "df ",
+        "top ",
+        "vmstat ",
+        "getent ",
+        "ps ",
+    ];
     let begins = ["file=", "printf ", "sudo forebay ", "FOREBAY_ADMIN_TOKEN="];
     assert!(programs.iter().chain(&begins).any(|begin| command.starts_with(begin)), "{command} is no command");
     let placeholders = ["REVISION", "PASSWORD", "HOST", "FILE", "NAME", "BACKUP", "DIR", "URL"];
@@ -112,8 +124,21 @@ fn a_certificate_is_reported_a_month_before_it_expires_and_a_short_lived_one_lat
     assert_eq!(on_day(&facts, 336).verdict, CheckStatus::Warn);
     facts.certificates.push(("/pki/a b.crt".into(), lasting(10)));
     assert_eq!([7, 9].map(|day| on_day(&facts, day).verdict), [CheckStatus::Pass, CheckStatus::Warn]);
-    let next = "openssl x509 -noout -subject -dates -in '/pki/a b.crt'";
+    let next = "openssl storeutl -noout -text -certs '/pki/a b.crt' | grep -E 'Not After|Subject:'";
     assert_eq!(on_day(&facts, 12), warn("tls", "the certificate in /pki/a b.crt expired 2 days ago; renew it", next));
+}
+
+#[test]
+fn the_certificates_in_the_metrics_of_an_endpoint_are_checked_too() {
+    let with_page = |page: &str| found("tls", |facts| facts.endpoints[1].page = Some(MetricsPage::parse(page)));
+    let expired = with_page(
+        "forebay_certificate_not_before_timestamp_seconds{file=\"/peer.crt\"} 1\n\
+         forebay_certificate_not_after_timestamp_seconds{file=\"/peer.crt\"} 100\n",
+    );
+    assert_eq!(expired.verdict, CheckStatus::Warn);
+    assert!(expired.evidence.contains("in /peer.crt of http://10.0.0.2:2379 expired"), "{expired:?}");
+    let refused = with_page("forebay_certificate_refused{file=\"/peer.crt\"} 1\n");
+    assert!(refused.verdict == CheckStatus::Warn && refused.evidence.contains("cannot use /peer.crt"), "{refused:?}");
 }
 
 /// The metrics page of a gateway in front of three members.

@@ -272,3 +272,25 @@ fn forebay_members_match_any_patch_release_of_their_minor_release() {
     assert_eq!(verdict("versions", beside("3.6.18")), CheckStatus::Warn);
     assert_eq!(verdict("versions", |facts| status(facts).version = "3.7.5".to_owned()), CheckStatus::Warn);
 }
+
+#[test]
+fn failed_snapshots_explain_a_voter_that_does_not_answer() {
+    let evidence = |failures: u8| {
+        let finding = found("members", |facts| {
+            facts.endpoints.pop();
+            let page = format!("etcd_network_snapshot_send_failures{{To=\"3\"}} {failures}\n");
+            facts.endpoints[0].page = Some(MetricsPage::parse(&page));
+        });
+        finding.evidence
+    };
+    assert!(evidence(1).ends_with("it may hang"), "{}", evidence(1));
+    assert!(evidence(5).contains("5 snapshots for it have failed"), "{}", evidence(5));
+}
+
+#[test]
+fn a_new_token_that_is_invalid_points_to_the_keys_and_not_to_the_password() {
+    let refusal = "a linearizable read: etcdserver: invalid auth token".to_owned();
+    let finding = found("api", |facts| facts.endpoints[1].refused = Some(refusal));
+    assert!(finding.evidence.ends_with("keys probably differ"), "{finding:?}");
+    assert!(!finding.next.expect("a command").contains("--user"));
+}
