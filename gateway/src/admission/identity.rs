@@ -226,7 +226,7 @@ impl Identities {
         }
     }
 
-    /// Forgets a token that the upstream keeps refusing, so that a revoked one cannot use up its user's limits. Single
+    /// Forgets a token that the upstream keeps refusing, so that a revoked one no longer counts as its user. Single
     /// refusals prove nothing: a member that has restarted or has another key refuses what the others accept.
     pub(crate) fn refused(&self, token: TokenId, now: Instant) {
         let Some(user) = self.users.get(&token) else { return };

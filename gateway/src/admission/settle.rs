@@ -227,7 +227,11 @@ impl<S: Deref<Target = AdmissionState>> AdmittedCall<S> {
         // Some other methods succeed with any token.
         let checks_token = matches!(self.admitted.rpc, Rpc::Range | Rpc::Put | Rpc::DeleteRange | Rpc::Txn);
         match (self.admitted.token, code) {
-            (Some(token), Code::Unauthenticated) => self.shared.identities.refused(token, now()),
+            (Some(token), Code::Unauthenticated) => {
+                // The token may be revoked, and must not starve the other clients of its user.
+                self.returns_rate |= checks_token && self.admitted.client.user.is_some();
+                self.shared.identities.refused(token, now());
+            }
             (Some(token), Code::Ok) if checks_token => self.shared.identities.accepted(token),
             _ => {}
         }

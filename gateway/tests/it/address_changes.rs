@@ -88,6 +88,20 @@ async fn a_learner_behind_a_name_of_several_members_gets_no_call() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_learner_is_left_when_its_name_gets_other_members() {
+    let (host, api) = behind_a_name(&[0], 3).await;
+    host.members[0].set_status(|status| status.is_learner = true);
+    sleep(Duration::from_secs(12)).await;
+    assert_eq!(host.members[0].connections(), 3, "there is no other member yet");
+    host.list(&[0, 1]);
+    sleep(Duration::from_secs(12)).await;
+    for _ in 0..10 {
+        assert_eq!(call(&api, request(PUT, "p")).await.status().0, 0);
+    }
+    assert_eq!(host.members[1].received().len(), 10);
+}
+
+#[tokio::test(start_paused = true)]
 async fn an_endpoint_that_returns_at_another_address_is_used_within_a_second() {
     for absence_ms in [0, 300, 1_000, 4_900, 7_100, 10_000] {
         let (host, api) = behind_a_name(&[0], 2).await;

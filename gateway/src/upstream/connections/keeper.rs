@@ -254,6 +254,13 @@ impl ConnectionTask {
         Ok((connection, driving))
     }
 
+    /// Returns true if the endpoint's name may now lead to another member than that of this connection.
+    async fn has_other_member(&self, connection: &Connection) -> bool {
+        let Some(peer) = connection.host.address else { return false };
+        let found = time::timeout(PROBE_TIMEOUT, self.connector.resolve(&self.endpoint.address)).await;
+        matches!(found, Ok(Ok(found)) if has_other_member(&found, peer))
+    }
+
     /// Probes the connection while it is regular, and closes it when it is additional and idle. Returns when it has
     /// ended.
     async fn serve(&self, connection: &Arc<Connection>, mut driving: DriverTask) {
@@ -274,6 +281,9 @@ impl ConnectionTask {
             if self.endpoint.connections.is_regular(connection) {
                 let probe_timeout = self.endpoint.round_trip.extend(PROBE_TIMEOUT);
                 let health = upstream_timeout(probe_timeout, probe(connection, &self.via)).await.ok();
+                if health.as_ref().is_some_and(|health| health.is_learner) && self.has_other_member(connection).await {
+                    break;
+                }
                 if health.as_ref().is_some_and(|health| health.is_not_serving) {
                     probing.reset_after(NOT_SERVING_INTERVAL);
                 }

@@ -7,15 +7,20 @@ use forebay_gateway::{AdmissionConfig, Config, mirror::Credentials};
 use forebay_proto::{
     Error,
     etcdserverpb::{
-        AuthenticateResponse, LeaseGrantResponse, PutResponse, RangeResponse, ResponseOp, TxnResponse, response_op,
+        AuthenticateRequest, AuthenticateResponse, LeaseGrantResponse, PutResponse, RangeResponse, ResponseOp,
+        TxnResponse, response_op,
     },
 };
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
+use prost::Message as _;
 use tokio::time;
 
 use super::{policy, put};
-use crate::{client::call, gateways::local_gateway};
+use crate::{
+    client::{call, request},
+    gateways::local_gateway,
+};
 
 /// An upstream that accepts alice's token, and from the gateway only the last token that it issued.
 #[derive(Clone, Default)]
@@ -67,6 +72,30 @@ impl Service for AuthUpstream {
         let response = self.0.lock().answer(&method, token.as_deref());
         Box::pin(std::future::ready(response))
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_refused_token_keeps_its_user_and_costs_it_no_rate() {
+    let rule = "  flowRules: [{name: r, matchingPrecedence: 1, match: {subjects: [user=bob]}, limits: {requests: 1/m}, \
+                onLimit: Reject, mode: Enforce}]\n";
+    let admission = AdmissionConfig { policy: policy(rule), ..AdmissionConfig::default() };
+    let upstream = AuthUpstream::default();
+    let (gateway, _) = local_gateway(&Config { admission, ..Config::default() }, upstream.clone());
+    let login = AuthenticateRequest { name: "bob".into(), password: "secret".into() }.encode_to_vec();
+    assert_eq!(call(&gateway.api(), request("/etcdserverpb.Auth/Authenticate", login)).await.status().0, 0);
+    let put_with_token = async || {
+        let mut put = put("k", 1);
+        put.headers_mut().insert("token", "gateway-1".parse().unwrap());
+        call(&gateway.api(), put).await.status().1
+    };
+    // One member refuses the token, and then another accepts it.
+    upstream.0.lock().given = 2;
+    for _ in 0..10 {
+        assert_eq!(put_with_token().await, Error::InvalidAuthToken.message());
+    }
+    upstream.0.lock().given = 1;
+    assert_eq!(put_with_token().await, "");
+    assert_eq!(put_with_token().await, Error::TooManyRequests.message());
 }
 
 #[tokio::test(start_paused = true)]
