@@ -45,7 +45,10 @@ groups:
           runbook_url: https://github.com/forebay/forebay/blob/main/dashboards/RUNBOOKS.md#forebaymemberdisklow
       - alert: ForebayAlarmRaised
         # Every member reports every alarm. The label server_id names the member that has raised it.
-        expr: max without (instance, pod) (etcd_debugging_server_alarms) > 0
+        # Only members of Forebay count, because etcd's metric can stay above 0 after the alarm was disarmed.
+        expr: |-
+          max without (instance, pod) (
+            etcd_debugging_server_alarms and ignoring (server_id, alarm_type) forebay_server_leases) > 0
         for: 1m
         labels: {severity: critical}
         annotations:

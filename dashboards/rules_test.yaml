@@ -41,6 +41,12 @@ tests:
         values: '1x5'
       - series: 'etcd_debugging_server_alarms{instance="m2", job="forebay", server_id="a1", alarm_type="NOSPACE"}'
         values: '1x5'
+      - series: 'forebay_server_leases{instance="m1", job="forebay"}'
+        values: '0x5'
+      - series: 'forebay_server_leases{instance="m2", job="forebay"}'
+        values: '0x5'
+      - series: 'etcd_debugging_server_alarms{instance="etcd", job="forebay", server_id="b2", alarm_type="NOSPACE"}'
+        values: '15x5'
     alert_rule_test:
       - eval_time: 30s
         alertname: ForebayAlarmRaised

@@ -70,6 +70,8 @@ pub(super) struct Endpoint {
     pub(super) certificate: Option<CertificateValidity>,
     /// Why the endpoint's API refused a request.
     pub(super) refused: Option<String>,
+    /// True if the doctor's login has returned a JWT.
+    pub(super) has_jwt: bool,
     /// Why a gRPC call has failed before it reached etcd's API.
     pub(super) without_grpc: Option<String>,
     pub(super) status: Option<Status>,
@@ -229,10 +231,10 @@ pub(super) async fn ask(targets: &[Target], find: impl Fn(&str) -> Option<Target
     }
 }
 
-/// Shows a token of the first endpoint to the others. Members with different keys each accept only their own tokens,
-/// which fails clients that use several.
+/// Shows a JWT of the first endpoint to the others. Members with different keys each accept only their own tokens,
+/// which fails clients that use several. Simple tokens have no key, and reach the other members a moment later.
 async fn try_token_of_first(targets: &[Target], user: &str, endpoints: &mut [Endpoint]) {
-    let is_usable = |endpoint: &Endpoint| endpoint.status.is_some() && endpoint.refused.is_none();
+    let is_usable = |endpoint: &Endpoint| endpoint.has_jwt && endpoint.refused.is_none();
     let mut usable: Vec<_> = targets.iter().zip(endpoints).filter(|(_, endpoint)| is_usable(endpoint)).collect();
     let [(issuer, first), others @ ..] = &mut usable[..] else { return };
     let cluster_id = |endpoint: &Endpoint| endpoint.status.as_ref().map(|status| status.cluster_id);
@@ -347,6 +349,7 @@ async fn log_in(target: &Target, user: &str) -> anyhow::Result<Option<String>> {
 
 async fn api(target: &Target, user: &str, endpoint: &mut Endpoint, reads: usize) -> anyhow::Result<()> {
     let token = log_in(target, user).await?;
+    endpoint.has_jwt = token.as_ref().is_some_and(|token| token.matches('.').count() == 2);
     let token = token.as_deref();
     let empty = json!({});
     let ask_status = || target.post("/v3/maintenance/status", &empty, token);

@@ -81,7 +81,7 @@ pub(super) fn expiry(facts: &Facts, now: i64) -> Option<Finding> {
         false => format!("the certificate {source} expired {time} ago"),
     };
     if now >= overdue_at(validity) {
-        return Some(warn("tls", evidence + "; renew it", next));
+        return Some(warn("tls", evidence + "; renew it, or the intermediate CA that has this date", next));
     }
     // An endpoint may not answer just because its certificate has expired.
     facts.endpoints.iter().all(|endpoint| endpoint.silent.is_none()).then(|| pass("tls", evidence))

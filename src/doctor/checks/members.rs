@@ -119,12 +119,8 @@ pub(super) fn members(facts: &Facts) -> Vec<Finding> {
     if let Some(refused) = facts.endpoints.iter().find(is_refused) {
         let why = refused.refused.as_deref().unwrap_or_default();
         // The doctor has just got the token, so another password would not help.
-        let is_about_keys = why.contains(Error::InvalidAuthToken.message());
-        let cause = if is_about_keys {
-            "; the token is new, so the members' --auth-token or its keys probably differ"
-        } else {
-            ""
-        };
+        let is_about_keys = refused.has_jwt && why.contains(Error::InvalidAuthToken.message());
+        let cause = if is_about_keys { "; the token is new, so the members' keys probably differ" } else { "" };
         let next = if is_about_keys {
             on_host(host(&refused.url), "ps -o args= -C etcd,forebay")
         } else if is_about_auth(why) {

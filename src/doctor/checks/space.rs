@@ -34,6 +34,10 @@ fn is_removed(facts: &Facts, id: u64) -> bool {
     id != 0 && members().next().is_some() && members().all(|member| member.id != id)
 }
 
+fn has_room_in_quota(endpoint: &Endpoint, status: &Status) -> bool {
+    quota(endpoint, status).is_none_or(|quota| status.db_size + QUOTA_ROOM_MIN < quota / 5 * 4)
+}
+
 /// Returns true if the members that have raised NOSPACE are removed or have room again, and no other is about to
 /// raise it.
 fn is_nospace_left_over(facts: &Facts) -> bool {
@@ -42,8 +46,8 @@ fn is_nospace_left_over(facts: &Facts) -> bool {
     let has_room = |(endpoint, status): (&Endpoint, &Status)| {
         let pressure = endpoint.page.as_ref().and_then(|page| page.sum(DISK_PRESSURE));
         // An older release of Forebay may have raised the alarm for its disk without saying so.
-        pressure.map_or(!endpoint.is_forebay_member(), |pressure| pressure < 2.0)
-            && quota(endpoint, status).is_none_or(|quota| status.db_size + QUOTA_ROOM_MIN < quota / 5 * 4)
+        pressure.map_or(!endpoint.is_forebay_member(), |pressure| pressure == 0.0)
+            && has_room_in_quota(endpoint, status)
     };
     let is_known = |id| is_removed(facts, id) || members().any(|(_, status)| status.member_id == id);
     let raised_by = || alarms(facts, "NOSPACE");
@@ -74,7 +78,7 @@ pub(super) fn space(facts: &Facts) -> Finding {
     let about_learners: String = learners
         .map(|url| format!("; the learner {url} refuses defrag, so stop it, and run `forebay utl defrag` there"))
         .collect();
-    if let Some(disk) = MemberDisk::all(facts).find(|disk| disk.has_raised_alarm(facts)) {
+    if let Some(disk) = MemberDisk::all(facts).find(|disk| disk.has_caused_alarm) {
         let advice = "free space there or enlarge it, and then disarm the alarm";
         return fail("space", format!("{NOSPACE}; {}: {advice}", disk.evidence()), disk.next());
     }
@@ -137,7 +141,7 @@ pub(super) fn quota(endpoint: &Endpoint, status: &Status) -> Option<u64> {
 
 /// Reports a member whose disk is about to cause an alarm. [`space`] reports one that has caused it.
 pub(super) fn disk_space(facts: &Facts) -> Option<Finding> {
-    let disk = MemberDisk::all(facts).filter(|disk| !disk.has_raised_alarm(facts)).max_by_key(|disk| disk.pressure)?;
+    let disk = MemberDisk::all(facts).filter(|disk| !disk.has_caused_alarm).max_by_key(|disk| disk.pressure)?;
     let consequence = match (disk.pressure, disk.is_learner) {
         (0, _) => return None,
         (1, _) => "that may be too little for a defrag or a snapshot from the leader",
@@ -154,23 +158,28 @@ struct MemberDisk<'f> {
     /// 1 if space is low, 2 if the disk is nearly full.
     pressure: u8,
     free: f64,
+    has_caused_alarm: bool,
 }
 
 impl MemberDisk<'_> {
     fn all(facts: &Facts) -> impl Iterator<Item = MemberDisk<'_>> {
         statuses(facts).filter_map(|(endpoint, status)| {
             let page = endpoint.page.as_ref()?;
+            let pressure = page.sum(DISK_PRESSURE)? as u8;
+            let has_caused_alarm = match pressure {
+                0 => false,
+                // The alarm is raised for the write that would reach the reserve, so a little room is left.
+                1 => alarms(facts, "NOSPACE").any(|id| id == status.member_id) && has_room_in_quota(endpoint, status),
+                _ => !status.is_learner && has_nospace_alarm(facts),
+            };
             Some(MemberDisk {
                 url: &endpoint.url,
                 is_learner: status.is_learner,
-                pressure: page.sum(DISK_PRESSURE)? as u8,
+                pressure,
+                has_caused_alarm,
                 free: page.sum("forebay_server_disk_free_bytes")?,
             })
         })
-    }
-
-    fn has_raised_alarm(&self, facts: &Facts) -> bool {
-        self.pressure >= 2 && !self.is_learner && has_nospace_alarm(facts)
     }
 
     fn evidence(&self) -> String {

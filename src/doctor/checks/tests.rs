@@ -125,7 +125,9 @@ fn a_certificate_is_reported_a_month_before_it_expires_and_a_short_lived_one_lat
     facts.certificates.push(("/pki/a b.crt".into(), lasting(10)));
     assert_eq!([7, 9].map(|day| on_day(&facts, day).verdict), [CheckStatus::Pass, CheckStatus::Warn]);
     let next = "openssl storeutl -noout -text -certs '/pki/a b.crt' | grep -E 'Not After|Subject:'";
-    assert_eq!(on_day(&facts, 12), warn("tls", "the certificate in /pki/a b.crt expired 2 days ago; renew it", next));
+    let evidence =
+        "the certificate in /pki/a b.crt expired 2 days ago; renew it, or the intermediate CA that has this date";
+    assert_eq!(on_day(&facts, 12), warn("tls", evidence, next));
 }
 
 #[test]

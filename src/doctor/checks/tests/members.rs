@@ -289,8 +289,12 @@ fn failed_snapshots_explain_a_voter_that_does_not_answer() {
 
 #[test]
 fn a_new_token_that_is_invalid_points_to_the_keys_and_not_to_the_password() {
-    let refusal = "a linearizable read: etcdserver: invalid auth token".to_owned();
-    let finding = found("api", |facts| facts.endpoints[1].refused = Some(refusal));
+    let refused = |has_jwt| {
+        let refusal = Some("a linearizable read: etcdserver: invalid auth token".to_owned());
+        found("api", |facts| (facts.endpoints[1].refused, facts.endpoints[1].has_jwt) = (refusal, has_jwt))
+    };
+    assert!(!refused(false).evidence.contains("keys"), "a simple token has none");
+    let finding = refused(true);
     assert!(finding.evidence.ends_with("keys probably differ"), "{finding:?}");
     assert!(!finding.next.expect("a command").contains("--user"));
 }

@@ -74,12 +74,14 @@ fn a_disk_that_fills_is_named_before_and_after_the_alarm() {
         status(facts).is_learner = true;
     });
     assert!(learner.evidence.ends_with("if it is promoted"), "{learner:?}");
-    let full = found("space", |facts| {
-        with_disk_pressure(facts, 2);
-        raise_nospace(facts, 2);
-    });
-    assert!(full.verdict == CheckStatus::Fail && full.evidence.contains("10.0.0.2:2379 has only 50"), "{full:?}");
-    assert_eq!(full.next.as_deref(), Some(r#"ssh 10.0.0.2 "df -h""#));
+    for pressure in [1, 2] {
+        let full = found("space", |facts| {
+            with_disk_pressure(facts, pressure);
+            raise_nospace(facts, 2);
+        });
+        assert!(full.verdict == CheckStatus::Fail && full.evidence.contains("10.0.0.2:2379 has only 50"), "{full:?}");
+        assert_eq!(full.next.as_deref(), Some(r#"ssh 10.0.0.2 "df -h""#));
+    }
 }
 
 #[test]
@@ -94,7 +96,7 @@ fn an_alarm_whose_cause_is_gone_needs_no_compaction() {
         next.contains("compact")
     };
     assert!(!compacts(2, |_| {}), "an etcd that was defragmented");
-    assert!(!compacts(2, |facts| with_disk_pressure(facts, 1)), "a disk that was enlarged");
+    assert!(!compacts(2, |facts| with_disk_pressure(facts, 0)), "a disk that was enlarged");
     assert!(!compacts(99, |_| {}), "a removed member");
     assert!(compacts(1, |facts| status(facts).db_size = 1900 << 20), "another member is nearly full");
     assert!(compacts(2, |facts| facts.endpoints[1].page = None), "its quota is unknown");
