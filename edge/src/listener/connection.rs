@@ -94,7 +94,7 @@ impl ListenerContext {
             }
             // Health checks of load balancers connect and close without a byte.
             Ok(Err(error)) if error.kind() != io::ErrorKind::UnexpectedEof => {
-                // Some end with a reset, which is an error of the system.
+                // A reset does not count, because some health checks end with one.
                 if error.raw_os_error().is_none() {
                     self.metrics.handshakes_refused.inc();
                 }
