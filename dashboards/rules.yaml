@@ -44,16 +44,13 @@ groups:
           description: '{{ $labels.instance }} has {{ $value | humanize1024 }}B free. A full disk makes the cluster read-only.'
           runbook_url: https://github.com/forebay/forebay/blob/main/dashboards/RUNBOOKS.md#forebaymemberdisklow
       - alert: ForebayAlarmRaised
-        # Every member reports every alarm. The label server_id names the member that has raised it.
-        # Only members of Forebay count, because etcd's metric can stay above 0 after the alarm was disarmed.
-        expr: |-
-          max without (instance, pod) (
-            etcd_debugging_server_alarms and ignoring (server_id, alarm_type) forebay_server_leases) > 0
+        # Every member reports every alarm.
+        expr: max without (instance, pod) (forebay_server_alarms) > 0
         for: 1m
         labels: {severity: critical}
         annotations:
           summary: An alarm makes the cluster refuse writes.
-          description: 'Member {{ $labels.server_id }} has raised the alarm {{ $labels.alarm_type }}. It stays until it is disarmed.'
+          description: 'The members of {{ $labels.job }} report NOSPACE or CORRUPT. An alarm stays until it is disarmed.'
           runbook_url: https://github.com/forebay/forebay/blob/main/dashboards/RUNBOOKS.md#forebayalarmraised
       - alert: ForebayConnectionsUsedUp
         expr: forebay_ports_at_connection_limit{limit!="connections_per_address"} > 0
@@ -102,8 +99,8 @@ groups:
           runbook_url: https://github.com/forebay/forebay/blob/main/dashboards/RUNBOOKS.md#forebaysnapshotsfail
       - alert: ForebayHandshakesFail
         expr: |-
-          rate(forebay_tls_handshakes_total{outcome="refused"}[5m])
-            > ignoring (outcome) clamp_min(rate(forebay_tls_handshakes_total{outcome="completed"}[5m]), 0.02)
+          sum without (outcome) (rate(forebay_tls_handshakes_total{outcome="refused"}[5m]))
+            > clamp_min(sum without (outcome) (rate(forebay_tls_handshakes_total{outcome="completed"}[5m])), 0.02)
         for: 15m
         labels: {severity: warning}
         annotations:

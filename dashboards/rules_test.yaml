@@ -37,26 +37,20 @@ tests:
               runbook_url: https://github.com/forebay/forebay/blob/main/dashboards/RUNBOOKS.md#forebaymemberdisklow
   - interval: 1m
     input_series:
-      - series: 'etcd_debugging_server_alarms{instance="m1", job="forebay", server_id="a1", alarm_type="NOSPACE"}'
+      - series: 'forebay_server_alarms{instance="m1", job="forebay"}'
         values: '1x5'
-      - series: 'etcd_debugging_server_alarms{instance="m2", job="forebay", server_id="a1", alarm_type="NOSPACE"}'
+      - series: 'forebay_server_alarms{instance="m2", job="forebay"}'
         values: '1x5'
-      - series: 'forebay_server_leases{instance="m1", job="forebay"}'
-        values: '0x5'
-      - series: 'forebay_server_leases{instance="m2", job="forebay"}'
-        values: '0x5'
-      - series: 'etcd_debugging_server_alarms{instance="etcd", job="forebay", server_id="b2", alarm_type="NOSPACE"}'
-        values: '15x5'
     alert_rule_test:
       - eval_time: 30s
         alertname: ForebayAlarmRaised
       - eval_time: 2m
         alertname: ForebayAlarmRaised
         exp_alerts:
-          - exp_labels: {job: forebay, server_id: a1, alarm_type: NOSPACE, severity: critical}
+          - exp_labels: {job: forebay, severity: critical}
             exp_annotations:
               summary: An alarm makes the cluster refuse writes.
-              description: Member a1 has raised the alarm NOSPACE. It stays until it is disarmed.
+              description: The members of forebay report NOSPACE or CORRUPT. An alarm stays until it is disarmed.
               runbook_url: https://github.com/forebay/forebay/blob/main/dashboards/RUNBOOKS.md#forebayalarmraised
   - interval: 1m
     input_series:

@@ -95,6 +95,7 @@ impl MonitoringStack {
         command
             .arg("--trusted-ca-file")
             .arg(concat!(env!("CARGO_MANIFEST_DIR"), "/../fuzz/targets/testdata/certificate.pem"));
+        command.arg("--backups").arg(dir.path());
         let gateway = Process::start(command, gateway_at, dir.path().join("gateway.log")).await?;
 
         let config = dir.path().join("prometheus.yml");

@@ -78,9 +78,8 @@ impl ValidityGauges {
     fn update(&self, files: &CertificateFiles) {
         let read = files.read();
         let refused: Vec<_> = files.refused().map(|(path, _)| path).collect();
-        self.refused.reset();
-        for path in &refused {
-            self.refused.with_label_values(&[&path.display().to_string()]).set(1);
+        for path in read.iter().map(|(path, _)| path).chain(&refused) {
+            self.refused.with_label_values(&[&path.display().to_string()]).set(refused.contains(path).into());
         }
         for (path, validity) in read.iter().filter(|(path, _)| !refused.contains(path)) {
             let file = path.display().to_string();

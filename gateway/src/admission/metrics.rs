@@ -11,6 +11,8 @@ use prometheus::{
     proto::MetricFamily,
 };
 
+use super::refusal::Refusal;
+
 /// The handles of all metrics. Clones share them.
 #[derive(Clone, Debug)]
 pub(crate) struct AdmissionMetrics {
@@ -127,6 +129,9 @@ impl AdmissionMetrics {
         for outcome in ["loaded", "refused"] {
             metrics.policy_reloads.with_label_values(&[outcome]);
         }
+        // An alert needs this series before the first refusal.
+        let Refusal { rule, reason, .. } = Refusal::no_memory();
+        metrics.refused.with_label_values(&[&*rule, reason]);
         metrics.policy_is_current.set(1);
         Ok(metrics)
     }

@@ -32,7 +32,7 @@ pub(crate) fn register(registry: &Registry, member: &Member) -> prometheus::Resu
 
 impl MemberCollector {
     pub(super) fn new(member: Member) -> prometheus::Result<MemberCollector> {
-        let gauges: [(&str, &str, Lookup); 17] = [
+        let gauges: [(&str, &str, Lookup); 18] = [
             ("etcd_mvcc_db_total_size_in_bytes", "Bytes of the db file.", |member| member.db_sizes().total as i64),
             ("etcd_mvcc_db_total_size_in_use_in_bytes", "Bytes of the db file that are in use.", |member| {
                 member.db_sizes().in_use as i64
@@ -69,6 +69,9 @@ impl MemberCollector {
             }),
             ("etcd_debugging_mvcc_pending_events_total", "Events that wait to be sent.", |member| {
                 member.watches().hub.stats().pending as i64
+            }),
+            ("forebay_server_alarms", "Number of alarms that are raised in the cluster.", |member| {
+                member.alarms().len() as i64
             }),
             ("forebay_server_leases", "Number of leases.", |member| member.lessor().count() as i64),
             ("forebay_server_memory_limit_bytes", "The process's memory limit; 0 for none.", |member| {

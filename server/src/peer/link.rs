@@ -97,6 +97,8 @@ impl Link {
         self.spawn(reader::read(self.clone(), StreamKind::MsgApp));
         self.spawn(reader::read(self.clone(), StreamKind::Message));
         self.spawn(probe(self.clone()));
+        // Prometheus does not see an increase from nothing.
+        self.network.metrics.snapshots_sent_failures.with_label_values(&[&id_text(self.id)]);
     }
 
     fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {

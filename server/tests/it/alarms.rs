@@ -267,6 +267,7 @@ async fn the_metrics_show_a_filling_disk_before_writes_are_refused() {
     node.put(put("a", "1")).await.unwrap();
     disk.is_short.store(true, Ordering::Relaxed);
     shows(2.0, 1 << 20).await;
+    eventually("the alarm is counted", async || node.metric("forebay_server_alarms") == 1.0).await;
     disk.is_tight.store(false, Ordering::Relaxed);
     disk.is_short.store(false, Ordering::Relaxed);
     shows(0.0, 1 << 40).await;

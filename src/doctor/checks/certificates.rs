@@ -56,7 +56,7 @@ pub(super) fn expiry(facts: &Facts, now: i64) -> Option<Finding> {
             show(path),
         ));
     }
-    if let Some((Endpoint { url, .. }, file, _)) = reported(facts, REFUSED).next() {
+    if let Some((Endpoint { url, .. }, file, _)) = reported(facts, REFUSED).find(|(.., is_refused)| *is_refused > 0.0) {
         let evidence =
             format!("{url} cannot use {}; the previous certificate stays in use, and may expire", file.display());
         return Some(warn("tls", evidence, on_host(host(url), RECENT_WARNINGS)));

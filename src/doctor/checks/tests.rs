@@ -135,7 +135,8 @@ fn the_certificates_in_the_metrics_of_an_endpoint_are_checked_too() {
     let with_page = |page: &str| found("tls", |facts| facts.endpoints[1].page = Some(MetricsPage::parse(page)));
     let expired = with_page(
         "forebay_certificate_not_before_timestamp_seconds{file=\"/peer.crt\"} 1\n\
-         forebay_certificate_not_after_timestamp_seconds{file=\"/peer.crt\"} 100\n",
+         forebay_certificate_not_after_timestamp_seconds{file=\"/peer.crt\"} 100\n\
+         forebay_certificate_refused{file=\"/peer.crt\"} 0\n",
     );
     assert_eq!(expired.verdict, CheckStatus::Warn);
     assert!(expired.evidence.contains("in /peer.crt of http://10.0.0.2:2379 expired"), "{expired:?}");
