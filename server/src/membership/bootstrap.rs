@@ -1,17 +1,17 @@
 //! Finds the cluster of a member without a log: either a new cluster that the operator lists, or a running one whose
 //! members are asked.
 
-use std::{collections::HashSet, convert::Infallible, time::Duration};
+use std::{collections::HashSet, convert::Infallible, pin::pin, time::Duration};
 
 use forebay_edge::listener::Port;
 use forebay_storage::{identity, snap::MemberRecord};
-use futures::future;
+use futures::{StreamExt as _, future};
 
-use super::{history, peer_urls};
+use super::{cluster_version::FIRST_LOOK, history, peer_urls};
 use crate::{
     backend::state::StoredState,
     config::{Config, InitialState},
-    peer::{ClientError, PeerClient, get_members, get_versions, id_text},
+    peer::{ClientError, PeerClient, get_members, get_versions, hedged, id_text},
     raft::{Bootstrap, RaftError},
     version::{MIN_CLUSTER, Version},
 };
@@ -273,8 +273,10 @@ async fn fetch_members(
     urls.sort_unstable();
     let mut last = ClientError::InvalidResponse("no other member is listed".into());
     let mut unexpected = None;
-    for url in urls {
-        match get_members(client, url, limit).await {
+    let requests = urls.into_iter().map(|url| async move { (url, get_members(client, url, limit).await) });
+    let mut answers = pin!(hedged(requests.collect()));
+    while let Some((url, answer)) = answers.next().await {
+        match answer {
             Ok((_, members)) if members.is_empty() => {
                 last = ClientError::InvalidResponse(format!("{url} knows no members yet"));
             }
@@ -338,15 +340,21 @@ async fn find_by_urls<'m>(listed: &'m [MemberRecord], urls: &[String]) -> Option
 /// one.
 async fn check_versions(client: &PeerClient, others: &[MemberRecord], limit: Duration) -> Result<(), BootstrapError> {
     let oldest = Version::parse(MIN_CLUSTER).expect("our own version is one");
-    let mut is_known = false;
-    for versions in get_versions(client, others, limit).await.into_values().flatten() {
-        let Some(cluster) = Version::parse(&versions.cluster) else { continue };
-        if cluster < oldest || Version::server().minor() < cluster {
-            return Err(BootstrapError::Incompatible(versions.cluster));
+    // The version is that of the whole cluster, so slow members are waited for only if no other reports it.
+    for limit in [FIRST_LOOK, limit] {
+        let mut is_known = false;
+        for versions in get_versions(client, others, limit).await.into_values().flatten() {
+            let Some(cluster) = Version::parse(&versions.cluster) else { continue };
+            if cluster < oldest || Version::server().minor() < cluster {
+                return Err(BootstrapError::Incompatible(versions.cluster));
+            }
+            is_known = true;
         }
-        is_known = true;
+        if is_known {
+            return Ok(());
+        }
     }
-    if is_known { Ok(()) } else { Err(BootstrapError::NoVersion) }
+    Err(BootstrapError::NoVersion)
 }
 
 #[cfg(test)]

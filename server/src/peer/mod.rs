@@ -21,6 +21,7 @@ mod addresses;
 mod calls;
 mod client;
 pub mod codec;
+mod hedging;
 mod identity;
 mod idle_connections;
 mod link;
@@ -39,6 +40,7 @@ pub use self::url::without_ipv4_brackets;
 pub(crate) use self::{
     calls::{HashKvAnswer, HashKvQuery},
     client::{ClientError, PeerClient, PeerResponse, Timeouts, get_members, get_versions},
+    hedging::hedged,
     identity::{PeerIdentity, id_text},
     metrics::PeerMetrics,
     peers::Peers,

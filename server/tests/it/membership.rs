@@ -153,6 +153,28 @@ async fn a_removed_member_ends_and_does_not_come_back() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_silent_member_does_not_hold_up_one_that_joins() {
+    // A request to another member may then take 15 seconds.
+    let options = |config: &mut Config| (config.max_learners, config.election_timeout) = (2, Duration::from_secs(5));
+    let cluster = Cluster::start(1, options).await;
+    let (silent, own) = (port(), port());
+    let mut list = cluster.list.clone();
+    // The lowest URL is asked first.
+    for (name, url) in [("silent", silent.url.replace("127.0.0.1", "0.0.0.0")), ("new", own.url.clone())] {
+        let add = MemberAddRequest { peer_ur_ls: vec![url.clone()], is_learner: true };
+        let _: MemberAddResponse = cluster.nodes[0].call("/etcdserverpb.Cluster/MemberAdd", &add).await.unwrap();
+        list.push((name.into(), vec![url]));
+    }
+    let joining = Node::in_cluster(own.listener, |config| {
+        configure(config, "new", &own.url, &list);
+        options(config);
+        config.initial_state = InitialState::Existing;
+    });
+    let joined = tokio::time::timeout(Duration::from_secs(9), joining).await.expect("it waits for no time limit");
+    assert!(joined.status(StatusRequest {}).await.unwrap().is_learner);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_member_that_has_lost_its_log_starts_only_as_a_new_cluster() {
     let mut cluster = Cluster::start(3, |_| {}).await;
     cluster.nodes[0].put(put("a", "1")).await.unwrap();
