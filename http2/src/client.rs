@@ -69,6 +69,8 @@ struct CallQueue {
     reads: AtomicUsize,
     /// See [`Sender::request_reply`].
     wants_reply: AtomicBool,
+    /// The value of `reads` when a reply was last requested.
+    reply_requested_at: AtomicUsize,
     /// Wakes the task that waits in [`Sender::begun`] or [`Sender::closed`].
     on_change: AtomicWaker,
 }
@@ -124,10 +126,19 @@ impl Sender {
     }
 
     /// Makes a working server send something, which changes [`Sender::reads`]. This needs no free stream. It uses
-    /// empty settings, because gRPC servers end a connection that pings often.
+    /// empty settings, because gRPC servers end a connection that pings often. They are not repeated while the server is
+    /// silent, or it would find a flood of them after a pause.
     pub fn request_reply(&self) {
-        self.0.wants_reply.store(true, Ordering::Relaxed);
-        self.0.slot.wake_by_ref();
+        let reads = self.reads();
+        if self.0.reply_requested_at.swap(reads, Ordering::Relaxed) != reads {
+            self.0.wants_reply.store(true, Ordering::Relaxed);
+            self.0.slot.wake_by_ref();
+        }
+    }
+
+    /// Returns true if nothing has arrived since [`Sender::request_reply`].
+    pub fn awaits_reply(&self) -> bool {
+        self.0.reply_requested_at.load(Ordering::Relaxed) == self.reads()
     }
 
     /// Returns true if the connection accepts no more requests.
@@ -245,6 +256,7 @@ pub fn connect<S: AsyncRead + AsyncWrite + Unpin>(stream: S, settings: &ClientSe
         has_begun: AtomicBool::new(false),
         reads: AtomicUsize::new(0),
         wants_reply: AtomicBool::new(false),
+        reply_requested_at: AtomicUsize::new(usize::MAX),
         on_change: AtomicWaker::new(),
     });
     let streams = Streams::new(CALLERS + 1);

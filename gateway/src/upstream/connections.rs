@@ -147,10 +147,15 @@ impl ConnectionSet {
         if additional.len() >= max {
             return usable().find_map(reserve).ok_or(StreamUnavailable::Exhausted);
         }
-        self.starved.fetch_add(1, Ordering::Relaxed);
-        self.streams_wanted.notify_one();
+        self.request_additional();
         let may_share = connecting_for > kind.shares_after();
         usable().filter(|_| may_share).find_map(reserve).ok_or(StreamUnavailable::Connecting)
+    }
+
+    /// Asks the keeper for an additional connection. Requests that come together share one.
+    pub(super) fn request_additional(&self) {
+        self.starved.fetch_add(1, Ordering::Relaxed);
+        self.streams_wanted.notify_one();
     }
 
     /// Returns how many connections are needed for the calls that found no free stream, and resets their number.

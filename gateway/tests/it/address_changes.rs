@@ -76,6 +76,24 @@ async fn each_member_behind_a_name_gets_a_connection() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_frozen_member_is_left_though_it_has_all_connections() {
+    let (host, api) = behind_a_name(&[0], 2).await;
+    host.members[0].then(FakeAction::Echo);
+    let (_writer, mut watch) = echoed_watch(&api).await;
+    host.list(&[0, 1]);
+    sleep(Duration::from_secs(30)).await;
+    assert_eq!(host.members[1].connections(), 0);
+
+    host.members[0].freeze();
+    let ended = timeout(Duration::from_millis(3_500), watch.next()).await.expect("the stream ends");
+    assert_eq!((ended, watch.status().0), (None, 14));
+    for _ in 0..10 {
+        let put = timeout(Duration::from_secs(1), call(&api, request(PUT, "p"))).await;
+        assert_eq!(put.expect("it is answered").status().0, 0);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_learner_behind_a_name_of_several_members_gets_no_call() {
     let members = [1, 2, 3].map(FakeMember::new);
     members[0].set_status(|status| status.is_learner = true);

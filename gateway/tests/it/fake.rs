@@ -176,8 +176,14 @@ impl FakeMember {
         self.0.streams_max.store(streams, Ordering::SeqCst);
     }
 
-    /// Stops all responses on the present connections, for good. New connections are served.
+    /// Stops all responses, also on new connections, like a stopped process.
     pub(crate) fn freeze(&self) {
+        self.0.mute.store(true, Ordering::SeqCst);
+        self.freeze_open_connections();
+    }
+
+    /// Stops all responses on the connections that are open now, as if a firewall had forgotten them.
+    pub(crate) fn freeze_open_connections(&self) {
         self.0.frozen.send_replace(0);
     }
 

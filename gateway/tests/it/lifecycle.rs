@@ -159,6 +159,23 @@ async fn streams_leave_a_frozen_connection_only_if_the_endpoint_answers_on_anoth
 }
 
 #[tokio::test(start_paused = true)]
+async fn connections_that_a_firewall_has_forgotten_are_replaced_before_a_probe_fails() {
+    let setup = Setup::new(1).await;
+    let (fake, api) = (&setup.fakes[0], setup.gateway.api());
+    fake.then(FakeAction::Echo);
+    let (_writer, mut watch) = echoed_watch(&api).await;
+    sleep(Duration::from_millis(60_100)).await;
+    fake.freeze_open_connections();
+    let ended = timeout(Duration::from_millis(3_500), watch.next()).await.expect("the stream ends");
+    assert_eq!((ended, watch.status().0), (None, 14));
+    for _ in 0..10 {
+        let put = timeout(Duration::from_secs(1), call(&api, request(PUT, "p"))).await;
+        assert_eq!(put.expect("it is answered").status().0, 0);
+    }
+    assert_eq!(fake.connections(), 4, "that of the watch, that of short calls, and another in the place of each");
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_call_that_a_learner_refuses_waits_for_a_voter() {
     let refusal = || FakeAction::Status(9, "etcdserver: rpc not supported for learner");
     for path in [PUT, RANGE] {
@@ -213,8 +230,9 @@ async fn a_dead_connection_ends_its_watch_and_is_replaced() {
     // The time consists of one keepalive interval, one keepalive timeout, a probe in between, and the pause before the
     // error.
     assert!(began.elapsed() < Duration::from_secs(18), "{:?}", began.elapsed());
+    setup.fakes[0].set_mute(false);
+    sleep(Duration::from_secs(5)).await;
     assert_eq!(call(&setup.gateway.api(), request(PUT, "p")).await.status().0, 0);
-    assert_eq!(setup.fakes[0].connections(), 3, "that of the watch, that of short calls, and another in its place");
 }
 
 #[tokio::test(start_paused = true)]

@@ -20,6 +20,25 @@ async fn a_closing_connection_ends_after_its_last_response() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_silent_server_is_asked_for_a_reply_only_once() {
+    let (stream, mut server) = duplex(1 << 16);
+    let (sender, connection) = client::connect(stream, &client_settings());
+    tokio::spawn(connection);
+    let mut received = vec![0; 1 << 10];
+    assert!(server.read(&mut received).await.unwrap() > PREFACE.len());
+    assert!(!sender.awaits_reply());
+    for _ in 0..10 {
+        sender.request_reply();
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+    let length = server.read(&mut received).await.unwrap();
+    assert_eq!((&received[..length], sender.awaits_reply()), (SETTINGS, true));
+    server.write_all(SETTINGS).await.unwrap();
+    sender.begun().await;
+    assert!(!sender.awaits_reply());
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_panic_ends_only_its_own_stream() {
     let sender = connect(serve(server_settings()));
     let failed = sender.send(request("/panic").body(Upload::whole(Bytes::new())).unwrap()).unwrap().await;

@@ -10,14 +10,20 @@ use futures::future::join_all;
 use tokio::time::sleep;
 
 use super::connection::Connection;
-use crate::upstream::health::{
-    leader_check::connection_report,
-    liveness::{LeaderReport, SILENCE_MAX},
-    stream_watchdog::STREAM_INTERVAL,
+use crate::upstream::{
+    endpoint::Endpoint,
+    health::{
+        leader_check::connection_report,
+        liveness::{LeaderReport, SILENCE_MAX},
+        stream_watchdog::STREAM_INTERVAL,
+    },
 };
 
 /// How long a connection may take to reply before it counts as frozen.
 const REPLY_MAX: Duration = Duration::from_millis(800);
+/// How often the other connections are then asked. This leaves time for a second new connection, if the first one leads
+/// to the frozen member too.
+const REPLY_ROUNDS: usize = 4;
 /// How long the streams of clients stay on a frozen connection after it was retired, because its member may merely have
 /// paused.
 const CLIENT_STREAMS_GRACE: Duration = Duration::from_secs(1);
@@ -49,8 +55,10 @@ async fn retire_if_frozen(connection: &Connection) {
         let reads = sender.reads();
         let is_silent = || sender.reads() == reads;
         sleep(STREAM_INTERVAL).await;
-        // Probes are enough for the regular connections to a single member.
-        let is_watched = !connection.is_idle() || (endpoint.hidden_members.are_several() && !sender.is_closed());
+        // Probes are enough for the regular connections to a single member that answers.
+        let is_in_doubt =
+            endpoint.hidden_members.are_several() || endpoint.liveness.is_silent() || sender.awaits_reply();
+        let is_watched = !connection.is_idle() || (is_in_doubt && !sender.is_closed());
         if !is_watched || !is_silent() {
             continue;
         }
@@ -59,7 +67,7 @@ async fn retire_if_frozen(connection: &Connection) {
         if is_silent() {
             sleep(REPLY_MAX - SILENCE_MAX).await;
         }
-        if is_silent() && other_connection_replies(connection).await && is_silent() {
+        if is_silent() && endpoint_replies(endpoint).await && is_silent() {
             tracing::warn!(endpoint = %endpoint.address, "replacing a connection that does not answer");
             connection.retire();
             sleep(CLIENT_STREAMS_GRACE).await;
@@ -70,15 +78,30 @@ async fn retire_if_frozen(connection: &Connection) {
     }
 }
 
-/// Returns false if the whole endpoint is silent, because a new connection would not help then. It always takes the
-/// full time, because a member that resumes does not reply on all connections at the same moment.
-async fn other_connection_replies(connection: &Connection) -> bool {
-    let all = connection.endpoint.connections.all();
-    let reads = || all.iter().map(|any| any.sender.reads()).collect::<Vec<_>>();
+/// Returns false if the whole endpoint is silent, because replacing a connection would not help then.
+async fn endpoint_replies(endpoint: &Endpoint) -> bool {
+    for round in 0..REPLY_ROUNDS {
+        if round > 0 {
+            // All connections may lead to one frozen member, or a firewall may have forgotten them.
+            endpoint.connections.request_additional();
+        }
+        if any_connection_replies(endpoint).await {
+            return true;
+        }
+    }
+    false
+}
+
+/// Returns true if a connection replies, or a new one gets ready. It always takes the full time, because a member that
+/// resumes does not reply on all connections at the same moment.
+async fn any_connection_replies(endpoint: &Endpoint) -> bool {
+    let asked = endpoint.connections.all();
+    let reads = || asked.iter().map(|any| any.sender.reads()).collect::<Vec<_>>();
     let before = reads();
-    all.iter().for_each(|any| any.sender.request_reply());
-    sleep(connection.endpoint.round_trip.extend(SILENCE_MAX)).await;
-    reads() != before
+    asked.iter().for_each(|any| any.sender.request_reply());
+    sleep(endpoint.round_trip.extend(SILENCE_MAX)).await;
+    let is_new = |any: &Arc<Connection>| !asked.iter().any(|known| Arc::ptr_eq(known, any));
+    reads() != before || endpoint.connections.all().iter().any(is_new)
 }
 
 /// Waits until the connection's member has no leader, while that of another connection has one.
