@@ -11,6 +11,7 @@ use http::{Extensions, HeaderMap, Method, header, request::Parts};
 use prost::Message;
 use tonic::{Code, Status};
 
+use super::watch::WaitsForTurn;
 use crate::member::Member;
 
 /// The client of a request, in whose name further calls are made.
@@ -39,6 +40,12 @@ impl LocalClient {
     /// Makes long responses count towards this memory for as long as any of their keys or values exists.
     pub(super) fn using(mut self, memory: RequestMemory) -> LocalClient {
         self.extensions.insert(memory);
+        self
+    }
+
+    /// Lets the watches of this client outlive a change of permissions. See [`WaitsForTurn`].
+    pub(super) fn waiting_for_turn(mut self) -> LocalClient {
+        self.extensions.insert(WaitsForTurn);
         self
     }
 

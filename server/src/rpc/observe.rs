@@ -38,6 +38,8 @@ pub(super) async fn observe(member: &Member, request: Request) -> Result<Respons
             Ok(response) => Ok(Some((with_guard(grpc::encode(&response), response), observer))),
             Err(status) if status.code() == Code::DeadlineExceeded => Err(status),
             Err(_) if caller.member().is_draining() => Err(Error::Stopped.into()),
+            // The client has lost a permission, and must not take the end for that of the election.
+            Err(status) if status.code() == Code::Unavailable => Err(status),
             // etcd ends the stream without an error if one of its own requests fails.
             Err(_) => Ok(None),
         }

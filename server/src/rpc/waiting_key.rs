@@ -119,7 +119,7 @@ impl WaitingKey {
         if self.was_first {
             return Ok(Some(self.header));
         }
-        wait_for_those_before(&self.caller, &self.prefix, self.created).await?;
+        wait_for_those_before(&self.caller.clone().waiting_for_turn(), &self.prefix, self.created).await?;
         let own = self.caller.range(&RangeRequest { key: self.key(), ..Default::default() }).await?;
         match own.kvs.iter().find(|kv| kv.create_revision == self.created) {
             None => Ok(None),

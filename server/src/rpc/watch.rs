@@ -35,7 +35,13 @@ use crate::{
 /// The pause before a member that could not catch up with its leader tries again.
 const CATCH_UP_PAUSE: Duration = Duration::from_millis(100);
 
+/// Marks a watch with which a lock or an election waits for its turn. The client gets none of its events, and the next
+/// read checks the permission. So it outlives a change of permissions, and the client keeps its place, as in etcd.
+#[derive(Clone, Copy)]
+pub(super) struct WaitsForTurn;
+
 pub(super) fn watch(member: &Member, request: Request) -> Response {
+    let is_rechecked = request.extensions().get::<WaitsForTurn>().is_none();
     let owner = Arc::new(StreamOwner { credentials: Member::credentials(&request), ..Default::default() });
     // Subscribe before the first watcher is created, so that no change is missed.
     let changes = member.auth().changes();
@@ -45,7 +51,7 @@ pub(super) fn watch(member: &Member, request: Request) -> Response {
     let ended = async move {
         tokio::select! {
             () = stopping.draining() => Error::Stopped.into(),
-            status = revoked => status,
+            status = revoked, if is_rechecked => status,
         }
     };
     member.watches().serve(request, Arc::new(MemberWatches { member: member.clone(), owner }), ended.boxed())

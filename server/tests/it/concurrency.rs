@@ -6,8 +6,8 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use forebay_proto::{
     etcdserverpb::{
-        AuthUserDeleteRequest, AuthUserDeleteResponse, DeleteRangeResponse, LeaseRevokeRequest, PutRequest,
-        RangeResponse, StatusRequest,
+        AuthUserDeleteRequest, AuthUserDeleteResponse, AuthUserGrantRoleResponse, AuthUserRevokeRoleRequest,
+        AuthUserRevokeRoleResponse, DeleteRangeResponse, LeaseRevokeRequest, PutRequest, RangeResponse, StatusRequest,
     },
     v3electionpb::*,
     v3lockpb::*,
@@ -16,7 +16,7 @@ use forebay_storage::disk::sim::SimDisk;
 use prost::Message;
 use tonic::{Code, Status};
 
-use crate::auth::{log_in, set_up_auth};
+use crate::auth::{self, log_in, set_up_auth};
 use crate::support::{
     Call, Node, bytes, compaction, delete, eventually, get, grant, metadata, new_dir_on, put, refusal,
 };
@@ -97,6 +97,52 @@ async fn a_waiter_whose_token_is_no_longer_valid_leaves_no_key() {
     let (locked, ()) = tokio::join!(node.call_with::<LockResponse>(LOCK, alice, &second), unlock);
     assert!(locked.is_err());
     assert!(!is_waiting().await);
+}
+
+#[tokio::test]
+async fn waiters_keep_their_places_while_a_role_is_replaced_and_an_observer_is_told() {
+    let node = with_leases(2).await;
+    let lock = |lease| LockRequest { name: bytes("a"), lease };
+    let campaign = |lease| CampaignRequest { name: bytes("b"), lease, value: bytes("v") };
+    node.call::<LockResponse>(LOCK, &lock(1)).await.unwrap();
+    node.call::<CampaignResponse>(CAMPAIGN, &campaign(1)).await.unwrap();
+    set_up_auth(&node).await;
+    let (root, alice) = (log_in(&node, "root").await, log_in(&node, "alice").await);
+    let mut observer = node.open_with("/v3electionpb.Election/Observe", alice.clone()).await;
+    observer.send(&LeaderRequest { name: bytes("b") });
+    observer.half_close();
+    observer.next::<LeaderResponse>().await.unwrap();
+    let (ended, has_ended) = tokio::sync::oneshot::channel();
+    let observe = async {
+        assert_eq!(refusal(observer.next::<LeaderResponse>().await).0, Code::Unavailable);
+        ended.send(()).unwrap();
+    };
+    let replace_role = async {
+        eventually("all three watch", async || node.metric("etcd_debugging_mvcc_watcher_total") == 3.0).await;
+        let revoke = AuthUserRevokeRoleRequest { name: "alice".into(), role: "some".into() };
+        let revoked =
+            node.call_with::<AuthUserRevokeRoleResponse>("/etcdserverpb.Auth/UserRevokeRole", root.clone(), &revoke);
+        revoked.await.unwrap();
+        assert!(has_ended.await.is_ok());
+        let grant = auth::grant("alice", "some");
+        let granted =
+            node.call_with::<AuthUserGrantRoleResponse>("/etcdserverpb.Auth/UserGrantRole", root.clone(), &grant);
+        granted.await.unwrap();
+        for key in ["a/1", "b/1"] {
+            let deleted = delete(key);
+            node.call_with::<DeleteRangeResponse>("/etcdserverpb.KV/DeleteRange", root.clone(), &deleted)
+                .await
+                .unwrap();
+        }
+    };
+    let (lock, campaign) = (lock(2), campaign(2));
+    let (locked, elected, (), ()) = tokio::join!(
+        node.call_with::<LockResponse>(LOCK, alice.clone(), &lock),
+        node.call_with::<CampaignResponse>(CAMPAIGN, alice.clone(), &campaign),
+        observe,
+        replace_role
+    );
+    assert_eq!((locked.unwrap().key, elected.unwrap().leader.unwrap().key), (bytes("a/2"), bytes("b/2")));
 }
 
 #[tokio::test]
