@@ -191,7 +191,10 @@ impl<S: Handler> AdmitLayer<S> {
         token: TokenId,
     ) -> Result<(), CallFailure> {
         let identity = CallerIdentity::of(call.request.headers());
-        let found = self.token_users.user(token, &identity, super::wait_limit(call.arrived_at, call.deadline)).await;
+        let found = match self.admission.0.identities.is_outdated(token) {
+            true => Ok(None),
+            false => self.token_users.user(token, &identity, super::wait_limit(call.arrived_at, call.deadline)).await,
+        };
         match found {
             Ok(Some(user)) => {
                 self.admission.0.identities.remember(token, Arc::clone(client.user.insert(user.into())));

@@ -54,8 +54,18 @@ pub(crate) struct Identities {
     untrusted_lines: LogLimiter,
 }
 
+/// The reason why the upstream has refused a token.
+#[derive(Clone, Copy)]
+pub(crate) enum TokenRefusal {
+    /// It is unknown or expired, or has another signature.
+    Invalid,
+    /// It is a JWT from before a change of users or roles.
+    Outdated,
+}
+
 struct TokenUser {
-    name: Arc<str>,
+    /// `None` for an outdated JWT whose client does not log in again.
+    name: Option<Arc<str>>,
     /// When the upstream began to refuse the token, and how often it has since. Accepting it once clears this.
     refusals: Mutex<Option<(Instant, u32)>>,
 }
@@ -125,7 +135,7 @@ impl Identities {
         let users = Cache::builder()
             .max_capacity(TOKENS_MAX)
             .weigher(|_, user: &Arc<TokenUser>| {
-                u32::try_from(1 + user.name.len() / NAME_BYTES_PER_TOKEN).unwrap_or(u32::MAX)
+                u32::try_from(1 + user.name.as_deref().map_or(0, str::len) / NAME_BYTES_PER_TOKEN).unwrap_or(u32::MAX)
             })
             // By default, a full cache would not admit a token before it was used several times.
             .eviction_policy(EvictionPolicy::lru())
@@ -182,7 +192,7 @@ impl Identities {
         let tls = extensions.get::<TlsPeer>().or_else(|| extensions.get::<JsonTlsPeer>().map(|json| &json.0));
         let common_name = tls.and_then(|tls| tls.common_name.as_deref()).map(Arc::from);
         let user = match token {
-            Some(token) => self.users.get(&token).map(|user| Arc::clone(&user.name)),
+            Some(token) => self.users.get(&token).and_then(|user| user.name.clone()),
             // The member gives a JSON client no rights for its certificate. But while auth is off, it needs none, and
             // must not escape its user's namespace and limits.
             None => common_name.clone().filter(|_| self.has_certificate_users),
@@ -216,25 +226,39 @@ impl Identities {
 
     /// Remembers the user of a token.
     pub(crate) fn remember(&self, token: TokenId, user: Arc<str>) {
-        self.users.insert(token, Arc::new(TokenUser { name: user, refusals: Mutex::default() }));
+        self.users.insert(token, Arc::new(TokenUser { name: Some(user), refusals: Mutex::default() }));
+    }
+
+    /// Returns true if the token is a JWT that has lost its user, although its signature is right.
+    pub(crate) fn is_outdated(&self, token: TokenId) -> bool {
+        self.users.get(&token).is_some_and(|user| user.name.is_none())
     }
 
     /// Records that the upstream has accepted a token.
     pub(crate) fn accepted(&self, token: TokenId) {
-        if let Some(user) = self.users.get(&token) {
-            *user.refusals.lock() = None;
+        match self.users.get(&token) {
+            Some(user) if user.name.is_some() => *user.refusals.lock() = None,
+            // The cluster was restored to a time when the JWT was current.
+            Some(_) => self.users.invalidate(&token),
+            None => {}
         }
     }
 
     /// Forgets a token that the upstream keeps refusing, so that a revoked one no longer counts as its user. Single
     /// refusals prove nothing: a member that has restarted or has another key refuses what the others accept.
-    pub(crate) fn refused(&self, token: TokenId, now: Instant) {
-        let Some(user) = self.users.get(&token) else { return };
+    pub(crate) fn refused(&self, token: TokenId, refusal: TokenRefusal, now: Instant) {
+        let Some(user) = self.users.get(&token).filter(|user| user.name.is_some()) else { return };
         let mut refusals = user.refusals.lock();
         let (since, count) = refusals.get_or_insert((now, 0));
         *count = count.saturating_add(1);
         if *count >= REFUSALS_MIN && now.saturating_duration_since(*since) >= REFUSED_FOR_MIN {
-            self.users.invalidate(&token);
+            match refusal {
+                TokenRefusal::Invalid => self.users.invalidate(&token),
+                // Without an entry, the next call would find the user again.
+                TokenRefusal::Outdated => {
+                    self.users.insert(token, Arc::new(TokenUser { name: None, refusals: Mutex::default() }));
+                }
+            }
         }
     }
 }

@@ -21,12 +21,14 @@ use tonic::Code;
 
 use super::{
     Admission, AdmissionState,
+    identity::TokenRefusal,
     memory::MemoryReservation,
     namespace::{ClientNamespace, rewrite_response_body},
     refusal::{RefusalReport, name_quota_of_member},
 };
 use crate::{
     clock::now,
+    own_calls::identity::is_outdated_jwt,
     reporting::{CallEnd, OpenStream},
     request::{admitted::AdmittedRequest, call::CallFailure},
     response::{
@@ -164,7 +166,7 @@ impl<'s> AdmittedCall<&'s AdmissionState> {
         }
         if let Some(code) = grpc::code(response.headers()) {
             self.is_unserved = code == Code::Unavailable && Error::NoLeader.matches(&status(response.headers()));
-            self.record_status(code);
+            self.record_status(code, response.headers());
             return response;
         }
         let (rpc, namespace) = (self.admitted.rpc, self.namespace.take());
@@ -204,7 +206,7 @@ impl<S: Deref<Target = AdmissionState>> AdmittedCall<S> {
     /// Records a response that is only a status.
     pub(super) fn failed(&mut self, response: &Response, code: Code) {
         self.report = RefusalReport::from_headers(response.headers());
-        self.record_status(code);
+        self.record_status(code, response.headers());
     }
 
     /// Records a call without a response. One whose stream broke stays cancelled, so that it is charged as abandoned:
@@ -221,20 +223,21 @@ impl<S: Deref<Target = AdmissionState>> AdmittedCall<S> {
         }
     }
 
-    /// Records the status of the response.
-    pub(super) fn record_status(&mut self, code: Code) {
+    /// Records the status of the response. `fields` has its text.
+    fn record_status(&mut self, code: Code, fields: &HeaderMap) {
         self.code = code;
         // Some other methods succeed with any token.
         let checks_token = matches!(self.admitted.rpc, Rpc::Range | Rpc::Put | Rpc::DeleteRange | Rpc::Txn);
-        match (self.admitted.token, code) {
-            (Some(token), Code::Unauthenticated) => {
-                // The token may be revoked, and must not starve the other clients of its user.
-                self.returns_rate |= checks_token && self.admitted.client.user.is_some();
-                self.shared.identities.refused(token, now());
-            }
-            (Some(token), Code::Ok) if checks_token => self.shared.identities.accepted(token),
-            _ => {}
-        }
+        let Some(token) = self.admitted.token else { return };
+        let refusal = match code {
+            Code::Ok if checks_token => return self.shared.identities.accepted(token),
+            Code::Unauthenticated => TokenRefusal::Invalid,
+            Code::InvalidArgument | Code::Unknown if is_outdated_jwt(&status(fields)) => TokenRefusal::Outdated,
+            _ => return,
+        };
+        // The token may be revoked, and must not starve the other clients of its user.
+        self.returns_rate |= checks_token && self.admitted.client.user.is_some();
+        self.shared.identities.refused(token, refusal, now());
     }
 
     /// Estimates what the upstream has read for the call. `count` is the count in the response to a range.
@@ -269,7 +272,7 @@ impl<S: Deref<Target = AdmissionState>> AdmittedCall<S> {
 
     /// Reads the status from the trailers of the response.
     pub(super) fn trailers(&mut self, trailers: &HeaderMap) {
-        self.record_status(grpc::code(trailers).unwrap_or(Code::Unknown));
+        self.record_status(grpc::code(trailers).unwrap_or(Code::Unknown), trailers);
     }
 }
 

@@ -32,6 +32,8 @@ struct AuthState {
     given: usize,
     /// A token whose calls get no response, like one from before a restore.
     awaited: Option<&'static str>,
+    /// Set if users have changed, so that all tokens are outdated JWTs.
+    have_users_changed: bool,
     /// The calls that were carried out: method and token.
     done: Vec<(String, String)>,
 }
@@ -46,6 +48,7 @@ impl AuthState {
         }
         let token = match token {
             None => return grpc::refuse(Error::UserEmpty.into()),
+            Some(_) if self.have_users_changed => return grpc::refuse(Error::AuthOldRevision.into()),
             Some(token) if token != own && token != "alice" => return grpc::refuse(Error::InvalidAuthToken.into()),
             Some(token) => token.to_owned(),
         };
@@ -96,6 +99,29 @@ async fn a_refused_token_keeps_its_user_and_costs_it_no_rate() {
     upstream.0.lock().given = 1;
     assert_eq!(put_with_token().await, "");
     assert_eq!(put_with_token().await, Error::TooManyRequests.message());
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_outdated_jwt_costs_its_user_no_rate_and_then_loses_the_user() {
+    let rules = "  flowRules:
+    - {name: bob, matchingPrecedence: 1, match: {subjects: [user=bob]}, limits: {requests: 1/m}, onLimit: Reject, mode: Enforce}
+    - {name: rest, matchingPrecedence: 2, match: {rpcs: [Put]}, limits: {requests: 2/m}, onLimit: Reject, mode: Enforce}
+";
+    let admission = AdmissionConfig { policy: policy(rules), ..AdmissionConfig::default() };
+    let upstream = AuthUpstream::default();
+    upstream.0.lock().have_users_changed = true;
+    let (gateway, _) = local_gateway(&Config { admission, ..Config::default() }, upstream);
+    let mut refusals = Vec::new();
+    for _ in 0..300 {
+        let mut put = put("k", 1);
+        // Its claims are {"username":"bob","revision":1}.
+        put.headers_mut().insert("token", "e30.eyJ1c2VybmFtZSI6ImJvYiIsInJldmlzaW9uIjoxfQ.c2ln".parse().unwrap());
+        refusals.push(call(&gateway.api(), put).await.status().1);
+        time::sleep(Duration::from_millis(100)).await;
+    }
+    assert!(refusals[..50].iter().all(|text| text == Error::AuthOldRevision.message()), "{refusals:?}");
+    let forwarded = refusals[60..].iter().filter(|text| *text != Error::TooManyRequests.message()).count();
+    assert!(forwarded <= 2, "{forwarded} calls have passed the rule for other clients");
 }
 
 #[tokio::test(start_paused = true)]
