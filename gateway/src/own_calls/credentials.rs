@@ -68,6 +68,8 @@ pub(crate) struct GatewayUser {
     reading: Option<JoinHandle<io::Result<Credentials>>>,
     /// When the upstream began to call the tokens invalid.
     refused_since: Option<Instant>,
+    /// The password of the last login. The file changes before the upstream does, so this is used until it is refused.
+    accepted_password: Option<String>,
     /// The last password that was wrong, and when it may be sent again.
     wrong_password: Option<(String, Instant)>,
 }
@@ -79,6 +81,7 @@ impl GatewayUser {
             identity: CallerIdentity::default(),
             reading: None,
             refused_since: None,
+            accepted_password: None,
             wrong_password: None,
         }
     }
@@ -145,15 +148,32 @@ impl GatewayUser {
     pub(crate) async fn authenticate(&mut self, caller: &UpstreamCaller) -> Result<(), Status> {
         self.identity = CallerIdentity::default();
         self.reload_password().await;
-        let Some(credentials) = &self.credentials else { return Ok(()) };
-        if self
-            .wrong_password
-            .as_ref()
-            .is_some_and(|(wrong, until)| *wrong == credentials.password && Instant::now() < *until)
-        {
+        let Some(Credentials { name, password, .. }) = self.credentials.clone() else { return Ok(()) };
+        if let Some(old) = self.accepted_password.clone().filter(|old| *old != password) {
+            match self.log_in(caller, AuthenticateRequest { name: name.clone(), password: old }).await {
+                Err(status) if Error::AuthFailed.matches(&status) => self.accepted_password = None,
+                result => return result,
+            }
+        }
+        let last_wrong = self.wrong_password.as_ref().filter(|(wrong, _)| *wrong == password).map(|(_, until)| *until);
+        if last_wrong.is_some_and(|until| Instant::now() < until) {
             return Err(Error::AuthFailed.into());
         }
-        let request = AuthenticateRequest { name: credentials.name.clone(), password: credentials.password.clone() };
+        let result = self.log_in(caller, AuthenticateRequest { name: name.clone(), password: password.clone() }).await;
+        if result.as_ref().is_err_and(|status| Error::AuthFailed.matches(status)) {
+            if last_wrong.is_none() {
+                tracing::warn!(
+                    user = name,
+                    "the upstream refuses the gateway's login; check --upstream-user and --upstream-password-file"
+                );
+            }
+            self.wrong_password = Some((password, Instant::now() + WRONG_PASSWORD_PAUSE));
+        }
+        result
+    }
+
+    /// Sends one login, and keeps its token.
+    async fn log_in(&mut self, caller: &UpstreamCaller, request: AuthenticateRequest) -> Result<(), Status> {
         let anonymous = CallerIdentity::default();
         let result = caller.unary::<AuthenticateResponse>(AUTHENTICATE, &request, &anonymous, TIMEOUT).await;
         let token = match result {
@@ -161,22 +181,13 @@ impl GatewayUser {
             // Auth is disabled, or the upstream has no Auth service.
             Err(status) if Error::AuthNotEnabled.matches(&status) => return Ok(()),
             Err(status) if status.code() == Code::Unimplemented => return Ok(()),
-            Err(status) if Error::AuthFailed.matches(&status) => {
-                if self.wrong_password.as_ref().is_none_or(|(wrong, _)| *wrong != request.password) {
-                    tracing::warn!(
-                        user = request.name,
-                        "the upstream refuses the gateway's login; check --upstream-user and --upstream-password-file"
-                    );
-                }
-                self.wrong_password = Some((request.password, Instant::now() + WRONG_PASSWORD_PAUSE));
-                return Err(status);
-            }
             Err(status) => return Err(status),
         };
         let mut token = HeaderValue::try_from(token)
             .map_err(|_| Status::internal("the upstream's auth token is not a valid metadata value"))?;
         token.set_sensitive(true);
-        (self.identity, self.wrong_password) = (CallerIdentity::with_token(token), None);
+        self.identity = CallerIdentity::with_token(token);
+        (self.accepted_password, self.wrong_password) = (Some(request.password), None);
         Ok(())
     }
 }

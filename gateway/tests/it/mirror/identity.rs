@@ -249,6 +249,27 @@ async fn tokens_that_members_refuse_during_a_change_of_keys_cause_no_new_list() 
     assert_eq!(setup.metric("forebay_mirror_serving", ""), 0.0, "if it lasts, the operator has to know");
 }
 
+#[tokio::test]
+async fn the_mirror_stays_while_the_gateways_password_changes_in_the_file_first() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, "old").unwrap();
+    let etcd = FakeEtcd::new();
+    etcd.enable_auth(&[("gateway", &[KeyRange::all()])]);
+    etcd.set_jwt_revision(5);
+    etcd.set_password("old");
+    let user = Some(Credentials::read("gateway", file.path()).unwrap());
+    let setup = Setup::over(etcd, MirrorConfig { user, ..MirrorConfig::default() }).await;
+    std::fs::write(&file, "new").unwrap();
+    for (revision, password) in [(6, "old"), (7, "new")] {
+        let logins = setup.etcd.calls("Authenticate");
+        setup.etcd.set_password(password);
+        setup.etcd.set_jwt_revision(revision);
+        setup.until("the gateway logs in again", || setup.etcd.calls("Authenticate") > logins).await;
+        sleep(Duration::from_millis(500)).await;
+        assert_eq!(setup.metric("forebay_mirror_rebuilds_total", ""), 0.0, "{password}");
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_failed_login_is_reported_with_its_own_cause() {
     for (error, is_denial) in [(Error::LeaderChanged, false), (Error::AuthFailed, true)] {

@@ -67,6 +67,8 @@ struct FakeEtcdState {
     lost_races: Cell<usize>,
     /// Set if logins fail with this error.
     login_error: Option<Error>,
+    /// The password of all users. Without one, any is right.
+    password: Option<&'static str>,
     max_txn_ops: usize,
     /// While true, every watcher is refused for a limit.
     refuses_watchers: bool,
@@ -99,6 +101,7 @@ impl FakeEtcd {
             jwt_revision: None,
             lost_races: Cell::new(0),
             login_error: None,
+            password: None,
             max_txn_ops: 128,
             refuses_watchers: false,
             range_limit: None,
@@ -254,6 +257,10 @@ impl FakeEtcd {
 
     pub(crate) fn set_login_error(&self, error: Option<Error>) {
         self.0.state.lock().login_error = error;
+    }
+
+    pub(crate) fn set_password(&self, password: &'static str) {
+        self.0.state.lock().password = Some(password);
     }
 
     pub(crate) fn set_max_txn_ops(&self, ops: usize) {
@@ -450,6 +457,9 @@ impl FakeEtcd {
                 }
                 if let Some(error) = self.0.state.lock().login_error {
                     return Err(error.into());
+                }
+                if self.0.state.lock().password.is_some_and(|password| password != login.password) {
+                    return Err(Error::AuthFailed.into());
                 }
                 let token = self.token(&login.name);
                 Ok(grpc::reply_message(&pb::AuthenticateResponse { token, ..Default::default() }))
