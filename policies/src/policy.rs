@@ -376,6 +376,21 @@ impl Policy {
         self.digest.push_str("-shadow");
         self
     }
+
+    /// Changes the mode of a rule of the file; `None` if there is no such rule. The digest then ends with `+NAME` for
+    /// each rule that differs from the file, so that it tells this policy from that of another gateway.
+    pub fn with_mode(mut self, name: &str, mode: Mode) -> Option<Policy> {
+        let rule = self.rules.iter_mut().find(|rule| rule.name == name && !rule.is_ours())?;
+        if std::mem::replace(&mut rule.mode, mode) != mode {
+            let mut parts: Vec<&str> = self.digest.split('+').collect();
+            match parts[1..].binary_search(&name) {
+                Ok(at) => _ = parts.remove(1 + at),
+                Err(at) => parts.insert(1 + at, name),
+            }
+            self.digest = parts.join("+");
+        }
+        Some(self)
+    }
 }
 
 impl Rule {

@@ -153,11 +153,9 @@ async fn change_mode(State(admission): State<Admission>, uri: Uri) -> Response {
         Ok(query) => query,
         Err(reason) => return bad_request(reason),
     };
-    let mut policy = admission.0.active_policy.load().policy.clone();
-    let Some(rule) = policy.rules.iter_mut().find(|rule| rule.name == name && !rule.is_ours()) else {
+    let Some(policy) = admission.0.active_policy.load().policy.clone().with_mode(&name, mode) else {
         return text(StatusCode::NOT_FOUND, format_args!("the policy file has no rule {name:?}"));
     };
-    rule.mode = mode;
     tracing::warn!(rule = name, mode = status::mode(mode), "an operator changed the mode of a rule");
     admission.set_policy(policy);
     json(&admission.0.policy_status())

@@ -78,13 +78,15 @@ async fn changing_the_mode_of_a_rule_needs_the_admin_token() {
     for foreign in ["six", "forebay-reserved"] {
         assert_eq!(post(&held, &format!("rule={foreign}&mode=Shadow"), "secret").await.0, 404, "{foreign}");
     }
-    for mode in ["Shadow", "Enforce"] {
+    let digest = policy(FIVE_A_SECOND).digest;
+    for (mode, suffix) in [("Enforce", ""), ("Shadow", "+five"), ("Shadow", "+five"), ("Enforce", "")] {
         // Of a repeated parameter, the last value counts.
         let (status, text) = post(&held, &format!("rule=six&rule=five&mode={mode}"), "secret").await;
         let now: serde_json::Value = serde_json::from_str(&text).unwrap();
         let rules = now["rules"].as_array().unwrap();
         let five = rules.iter().find(|rule| rule["name"] == "five").unwrap();
         assert_eq!((status, five["mode"].as_str()), (200, Some(mode)));
+        assert_eq!(now["digest"], format!("{digest}{suffix}"));
     }
 }
 
