@@ -23,6 +23,7 @@ mod notify;
 pub mod observe;
 pub mod openapi;
 pub mod policy;
+mod process_id;
 pub mod report;
 mod restart;
 pub mod roles;

@@ -5,6 +5,8 @@ import { changeLines, decoder, kubernetes, valueLines } from './values.js';
 
 const EVERY_MS = 2000;
 const KEPT = 300;
+// The number of processes whose samples are kept.
+const PROCESSES = 8;
 // A refresh that takes longer is reported, so that old figures do not pass for current ones.
 const LATE_MS = 8000;
 // All paths are relative, so that a proxy may serve the port under any path.
@@ -102,7 +104,7 @@ const share = part => `${(finite(part) * 100).toFixed(part < 0.1 ? 1 : 0)} %`;
 
 // --- what is known ---------------------------------------------------------------------------------------------------
 
-const state = { samples: [], top: null, quota: null, policy: null, history: null, refusals: null, health: null, doctor: null, paused: false, error: null, budgets: new Map() };
+const state = { samples: [], switchedAt: -Infinity, top: null, quota: null, policy: null, history: null, refusals: null, health: null, doctor: null, paused: false, error: null, budgets: new Map() };
 
 function parseMetrics(text) {
   const page = new Map();
@@ -190,15 +192,32 @@ async function adminPage(page) {
   return response.ok ? response.json() : null;
 }
 
+// The samples of each process that has answered, because only counters of one process can be subtracted.
+const samplesOf = new Map();
+
+function addSample(process, sample) {
+  const samples = samplesOf.get(process) ?? [];
+  // A process that has ended does not come back, so this is a load balancer.
+  if (samples.length && samples !== state.samples) state.switchedAt = sample.at;
+  samplesOf.delete(process);
+  samplesOf.set(process, samples);
+  if (samplesOf.size > PROCESSES) samplesOf.delete(samplesOf.keys().next().value);
+  samples.push(sample);
+  if (samples.length > KEPT) samples.shift();
+  state.samples = samples;
+}
+
+const areSeveral = () => now().at - state.switchedAt < RECENT_SECONDS * 1000;
+const reachesAnyOne = () => (areSeveral() ? ' Several processes answer at this address, and this reaches only one of them. Open the console of each at its own address.' : '');
+
 async function refresh() {
   try {
-    const [text, health, doctor] = await Promise.all([
-      get('metrics').then(response => response.text()),
+    const [[process, text], health, doctor] = await Promise.all([
+      get('metrics').then(async response => [response.headers.get('forebay-process'), await response.text()]),
       fetch(`${ROOT}health`).then(async response => ({ ok: response.ok, ...(await response.json()) })).catch(() => null),
       admin('doctor').then(response => (response.ok ? response.json() : null)).catch(() => null),
     ]);
-    state.samples.push(new Sample(parseMetrics(text), Date.now()));
-    if (state.samples.length > KEPT) state.samples.shift();
+    addSample(process, new Sample(parseMetrics(text), Date.now()));
     state.health = health;
     state.doctor = doctor;
     // Only a gateway has these admin pages.
@@ -227,6 +246,7 @@ function strip() {
   if (state.error) return [pill('no answer', 'bad')];
   if (!now()) return [];
   const pills = [state.health?.health === 'true' ? verdict() : pill(state.health?.reason || 'not healthy', 'bad')];
+  if (areSeveral()) pills.push(pill('several processes answer at this address: open each at its own', 'warn'));
   if (isMember()) pills.push(sum('etcd_server_has_leader') ? pill(sum('etcd_server_is_leader') ? 'leads' : 'follows a leader', 'good') : pill('no leader', 'bad'));
   if (isMember() && sum('etcd_server_quota_backend_bytes') > 0) {
     const used = sum('etcd_mvcc_db_total_size_in_bytes') / sum('etcd_server_quota_backend_bytes');
@@ -288,11 +308,12 @@ function problemCard(title, findings, items) {
   return card(title, findings.some(finding => finding.verdict === 'FAIL') ? 'problems failing' : 'problems', el('ul', {}, items));
 }
 
+/** The URL for commands. The console may be open at another one than the process knows. Commands cannot use a proxy's path. */
+const ownUrl = () => (location.pathname.startsWith('/console/') || !state.doctor ? location.origin : state.doctor.url);
+
 function problem(finding, isLinked) {
   const [view, title] = VIEWS.find(([name]) => name === detailsOf(finding));
-  // The console may be open at another address than the one that the process knows. Commands cannot use a proxy's path.
-  const ownUrl = location.pathname.startsWith('/console/') ? location.origin : state.doctor.url;
-  const command = finding.next?.replace(/https?:\/\/[^\s,/'"]+/g, url => url === state.doctor.url ? ownUrl : url);
+  const command = finding.next?.replace(/https?:\/\/[^\s,/'"]+/g, url => url === state.doctor.url ? ownUrl() : url);
   return el('li', {}, el('span', { class: finding.verdict === 'FAIL' ? 'bad' : 'warn' }, finding.verdict === 'FAIL' ? 'Failure' : 'Warning'), ` ${finding.check}: ${finding.evidence}. `,
     isLinked && el('a', { href: `#${view}` }, title), command ? el('pre', { tabindex: 0, title: 'Run this to see more' }, command) : null);
 }
@@ -391,7 +412,7 @@ function tokenForm(label) {
     event.preventDefault();
     adminToken = new FormData(form).get('token');
     const accepted = await admin('top');
-    if (!accepted.ok) { adminToken = null; form.append(el('span', { class: 'bad', role: 'alert' }, 'That is not the token.')); return; }
+    if (!accepted.ok) { adminToken = null; form.append(el('span', { class: 'bad', role: 'alert' }, accepted.status === 403 ? 'That is not the token.' : `The token could not be checked: ${accepted.status}`)); return; }
     $('dialog').close();
     await refresh();
     draw(true);
@@ -415,7 +436,7 @@ function changeMode(rule) {
   const mode = rule.mode === 'Enforce' ? 'Shadow' : 'Enforce';
   const effect = mode === 'Enforce' ? `${rule.name} holds requests to its limits from now on` : `${rule.name} only counts from now on`;
   const instead = mode === 'Shadow' ? ' The next rule that matches a request then handles it, and its limits may be lower.' : '';
-  act(mode === 'Enforce' ? 'Enforce this rule' : 'Only count', `${effect}, on this gateway, until its policy file changes or it restarts.${instead}`, async () => {
+  act(mode === 'Enforce' ? 'Enforce this rule' : 'Only count', `${effect}, on this gateway, until its policy file changes or it restarts.${instead}${reachesAnyOne()}`, async () => {
     const response = await admin(`policy/mode?${new URLSearchParams({ rule: rule.name, mode })}`, { method: 'POST' });
     if (!response.ok) throw new Error(await response.text());
     return `${rule.name}: ${mode}`;
@@ -478,7 +499,7 @@ function explainRefusal(row) {
   const word = text => `'${text.replaceAll("'", "'\\''")}'`;
   dialog(`${row.client} was refused`,
     el('p', {}, `${row.rule} refused ${count(row.refused)} requests (${row.reason}). The client was told: ${row.error}`),
-    el('p', {}, 'See what the client asks for:'), el('pre', { tabindex: 0 }, `forebay tap --endpoint ${location.host} --client ${word(row.client)}`),
+    el('p', {}, 'See what the client asks for:'), el('pre', { tabindex: 0 }, `forebay tap --endpoint ${ownUrl().replace(/^https?:\/\//, '')} --client ${word(row.client)}`),
     el('p', {}, 'To let it pass, raise the limit of the rule or quota in the policy file. The gateway reads the file again at once. ', el('a', { href: '#policy', onclick: () => $('dialog').close() }, 'Rules and quotas'), ' · ',
       el('a', { href: '#editor', onclick: () => $('dialog').close() }, 'Try a change')));
 }
@@ -612,7 +633,7 @@ function maintenance() {
   return card('Maintenance of this member', '', el('div', { class: 'row' },
     el('button', { onclick: () => act('Compact', `The history before revision ${revision} is forgotten: reads and watches from there fail. Kubernetes compacts by itself.`,
       async () => { await call('kv/compaction', { revision: String(revision), physical: true }); return `compacted at ${revision}`; }) }, 'Compact'),
-    el('button', { onclick: () => act('Defragment', 'The db file is written anew. This member may answer slowly meanwhile.',
+    el('button', { onclick: () => act('Defragment', `The db file is written anew. This member may answer slowly meanwhile.${reachesAnyOne()}`,
       async () => { await call('maintenance/defragment', {}); return `now ${bytes(Number((await call('maintenance/status', {})).dbSize))}`; }) }, 'Defragment'),
     el('button', { onclick: () => act('Disarm alarms', 'Writes are taken again. Make space first: compact and defragment. The alarm CORRUPT stays: repair that member with forebay utl heal.',
       async () => { const { alarms = [] } = await call('maintenance/alarm', { action: 'GET' }); const full = alarms.filter(({ alarm }) => alarm === 'NOSPACE'); for (const { memberID, alarm } of full) await call('maintenance/alarm', { action: 'DEACTIVATE', memberID, alarm }); return `${full.length} disarmed`; }) }, 'Disarm alarms')));
@@ -840,9 +861,10 @@ function operator() {
 async function live() {
   if (!state.paused && !document.hidden) {
     const late = setTimeout(() => { state.error = new Error(`nothing came within ${LATE_MS / 1000} s`); draw(false); }, LATE_MS);
+    const isFirst = !now();
     await refresh();
     clearTimeout(late);
-    draw(state.samples.length === 1);
+    draw(isFirst && Boolean(now()));
   }
   setTimeout(live, EVERY_MS);
 }

@@ -3,7 +3,7 @@
 use std::{
     error::Error as _,
     io::{self, BufReader, Read},
-    sync::Arc,
+    sync::{Arc, Once},
     time::Duration,
 };
 
@@ -11,8 +11,9 @@ use anyhow::Context as _;
 use bytes::{Buf as _, Bytes};
 use forebay_edge::{Body, dial, dns};
 use forebay_gateway::upstream::{self, Io, PlainConnector};
+use futures::StreamExt as _;
 use http::{
-    Method, StatusCode,
+    HeaderValue, Method, Response, StatusCode,
     header::{AUTHORIZATION, HOST},
 };
 use http_body_util::BodyExt as _;
@@ -20,7 +21,7 @@ use hyper::body::Incoming;
 use serde::Deserialize;
 use tokio::{runtime::Runtime, time::timeout};
 
-use crate::{flags::Problem, http_client};
+use crate::{flags::Problem, http_client, process_id, report::print_problems};
 
 /// How long a gateway may take to accept a connection, and for each part of a response.
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -28,6 +29,9 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 const TRIAL_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a stream may be silent. A gateway sends three heartbeats in this time.
 pub(super) const STREAM_SILENCE_MAX: Duration = Duration::from_secs(15);
+/// How many further requests look for other gateways at the same address, and how long they may take together.
+const PROBES: usize = 4;
+const PROBES_TIMEOUT: Duration = Duration::from_secs(1);
 const TIMED_OUT: &str = "timed out";
 
 /// Sends a GET and returns the whole response.
@@ -52,23 +56,49 @@ pub(super) fn stream(endpoint: &str, page: &str) -> Result<BufReader<impl Read>,
 fn exchange(endpoint: &str, method: Method, page: &str, text: &str, limit: Duration) -> Result<BlockingBody, Problem> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|error| Problem::new(error.to_string()))?;
-    let response = runtime.block_on(async {
-        let (connection, host) = connect(endpoint).await?;
-        let request = http::Request::builder().method(method).uri(format!("/forebay/v1/{page}"));
-        let mut request = request.header(HOST, host.as_bytes());
-        if let Some(authorization) = authorization() {
-            request = request.header(AUTHORIZATION, authorization.as_bytes());
-        }
-        let request = request.body(Body::full(text.to_owned()))?;
-        timeout(limit, http_client::send(connection, request)).await.context(TIMED_OUT)?
-    });
+    let response = runtime.block_on(send(endpoint, method, page, text, limit));
     let (head, body) = response.map_err(|error| failed(endpoint, &error.to_string()))?.into_parts();
     let body = BlockingBody { body, received: Bytes::new(), silence_max: limit, is_endless: false, runtime };
     if head.status == StatusCode::OK {
+        // `top` asks again every second.
+        static LOOKED: Once = Once::new();
+        if let Some(process) = head.headers.get(process_id::HEADER) {
+            LOOKED.call_once(|| body.runtime.block_on(warn_of_other_gateways(endpoint, process)));
+        }
         return Ok(body);
     }
     let text = io::read_to_string(body).unwrap_or_default();
     Err(with_hint(format!("{endpoint} answered {:?} {} {}", head.version, head.status, text.trim())))
+}
+
+async fn send(
+    endpoint: &str,
+    method: Method,
+    page: &str,
+    text: &str,
+    limit: Duration,
+) -> anyhow::Result<Response<Incoming>> {
+    let (connection, host) = connect(endpoint).await?;
+    let request = http::Request::builder().method(method).uri(format!("/forebay/v1/{page}"));
+    let mut request = request.header(HOST, host.as_bytes());
+    if let Some(authorization) = authorization() {
+        request = request.header(AUTHORIZATION, authorization.as_bytes());
+    }
+    let request = request.body(Body::full(text.to_owned()))?;
+    timeout(limit, http_client::send(connection, request)).await.context(TIMED_OUT)?
+}
+
+/// Warns if another process answers at this address, as behind a load balancer.
+async fn warn_of_other_gateways(endpoint: &str, process: &HeaderValue) {
+    let is_other = async |_| {
+        // The list of routes is the cheapest page.
+        let response = send(endpoint, Method::GET, "", "", TIMEOUT).await;
+        response.is_ok_and(|response| response.headers().get(process_id::HEADER).is_some_and(|id| id != process))
+    };
+    if timeout(PROBES_TIMEOUT, futures::stream::iter(0..PROBES).any(is_other)).await == Ok(true) {
+        let warning = format!("warning: several gateways answer at {endpoint}, and each knows only its own requests");
+        print_problems("forebay", &[Problem::new(warning).hint("ask each gateway at its own address")]);
+    }
 }
 
 /// Returns a connection to the gateway, and the value for the `Host` header.

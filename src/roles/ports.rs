@@ -21,7 +21,7 @@ use super::{
     sockets::{bind, raise_open_files},
     tls::PeerTls,
 };
-use crate::{console, doctor::live::LiveDoctor, flags::url::Url, openapi};
+use crate::{console, doctor::live::LiveDoctor, flags::url::Url, openapi, process_id};
 
 const PEER_FLAGS: &str = "--listen-peer-urls and --initial-advertise-peer-urls";
 
@@ -198,7 +198,10 @@ impl PortHandlers {
             Some(admission) => admission.operator_routes(self.doctor.route(|_| true)),
             None => self.doctor.route(|request| is_local(request) && !is_cross_origin(request)),
         };
-        let routes = of_etcd.clone().route("/health", health.clone()).route("/readyz", health);
+        let of_operator = of_operator.route_layer(process_id::layer());
+        let metrics = any_service(of_etcd.clone()).layer(process_id::layer());
+        let routes =
+            of_etcd.clone().route("/health", health.clone()).route("/readyz", health).route("/metrics", metrics);
         // Without this layer, a panic would end all calls of the connection.
         routes.merge(of_operator).merge(console::routes()).merge(openapi::route()).layer(CatchPanicLayer::new())
     }
