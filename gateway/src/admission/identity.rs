@@ -378,7 +378,7 @@ mod tests {
         let (identities, name) = (Identities::new(false), "n".repeat(30_000));
         (0..2000).for_each(|index| identities.logged_in(&name, &format!("abc.{index}")));
         identities.users.run_pending_tasks();
-        let bytes: usize = identities.users.iter().map(|(_, user)| user.name.len()).sum();
+        let bytes: usize = identities.users.iter().map(|(_, user)| user.name.as_deref().unwrap().len()).sum();
         assert!((1 << 20..12 << 20).contains(&bytes), "{bytes}");
     }
 
@@ -391,7 +391,8 @@ mod tests {
         assert_eq!(identify().0.user.as_deref(), Some("alice"));
         let (token, began) = (identify().1.unwrap(), Instant::now());
         let refuse = |times, seconds| {
-            (0..times).for_each(|_| identities.refused(token, began + Duration::from_secs(seconds)));
+            (0..times)
+                .for_each(|_| identities.refused(token, TokenRefusal::Invalid, began + Duration::from_secs(seconds)));
         };
         refuse(1000, 0);
         identities.accepted(token);
