@@ -138,7 +138,7 @@ impl Reporter {
             refused: u64::from(refusal.is_some()),
         };
         // The lifetime of a stream and the wait for a lock say nothing about speed.
-        let latency = Some(duration).filter(|_| stream.is_none() && !request.rpc.waits_for_clients());
+        let latency = (stream.is_none() && !request.rpc.waits_for_clients()).then_some(duration);
         let counted = stream.map(|stream| stream.counted).unwrap_or_default();
         let rest = RequestSums { objects: sums.objects - counted.objects, bytes: sums.bytes - counted.bytes, ..sums };
         self.count(&admitted.policy.policy, request, rest, latency);

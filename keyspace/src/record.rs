@@ -162,8 +162,8 @@ impl Version {
     }
 
     fn cold(header: &RecordHeader, record: &[u8]) -> Version {
-        let mut rest = SmallVec::<[u8; 256]>::from_slice(&record[..header.numbers_end()]);
-        rest.extend_from_slice(&record[header.value_end()..]);
+        let mut rest = SmallVec::<u8, 256>::from(&record[..header.numbers_end()]);
+        rest.extend(&record[header.value_end()..]);
         Version(ThinArc::from_header_and_slice(RecordHeader { is_cold: true, age: AtomicU8::new(0), ..*header }, &rest))
     }
 
@@ -239,7 +239,7 @@ impl Version {
 
     /// Writes the age only if it changes, so that cores which read the same version share its cache line.
     fn update_age(&self, next: impl FnMut(u8) -> Option<u8>) {
-        let _ = self.header().age.fetch_update(Ordering::Relaxed, Ordering::Relaxed, next);
+        let _ = self.header().age.try_update(Ordering::Relaxed, Ordering::Relaxed, next);
     }
 
     /// The full revision of the version. Its `main` is the `mod_revision`.

@@ -24,7 +24,7 @@ pub struct RequestShape {
     /// from it.
     pub reveals_sizes: bool,
     /// The puts, as indices into `keys`.
-    pub puts: SmallVec<[u32; 1]>,
+    pub puts: SmallVec<u32, 1>,
 }
 
 /// One request of the past.
@@ -41,7 +41,7 @@ pub struct RecordedRequest {
     /// The size of the encoded request.
     pub bytes: u64,
     /// The size of each value that the request puts, in the order of [`RequestShape::puts`].
-    pub value_bytes: SmallVec<[u32; 1]>,
+    pub value_bytes: SmallVec<u32, 1>,
     /// The rule of the active policy, as an index into [`Recording::names`].
     pub rule: u32,
     pub outcome: RecordedOutcome,

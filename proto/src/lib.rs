@@ -9,6 +9,7 @@ macro_rules! generated {
     ($(#[$doc:meta])* $package:ident $(, $serde:literal)?) => {
         $(#[$doc])*
         #[allow(clippy::cloned_instead_of_copied, clippy::uninlined_format_args, reason = "generated code")]
+        #[allow(clippy::useless_borrows_in_formatting, reason = "generated code")]
         pub mod $package {
             include!(concat!("generated/", stringify!($package), ".rs"));
             $(include!(concat!(env!("OUT_DIR"), "/", $serde));)?

@@ -17,7 +17,7 @@ use forebay_proto::{
     etcdserverpb::range_request::{SortOrder, SortTarget},
 };
 use parking_lot::Mutex;
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 use tonic::Status;
 
 use crate::protobuf::{FieldValue, fields, is_whole};
@@ -28,7 +28,7 @@ pub(crate) struct RequestSummary {
     /// Length of the message in bytes.
     pub(crate) bytes: usize,
     /// All keys in the request, in the message's order. Compares and both branches of a txn are included.
-    pub(crate) keys: SmallVec<[KeyRange; 3]>,
+    pub(crate) keys: SmallVec<KeyRange, 3>,
     /// The ranges that a txn compares or reads: the index into `keys`, and the most objects that etcd reads there.
     pub(crate) txn_ranges: Vec<(usize, u64)>,
     /// True if a txn has a range that may return more than one object.
@@ -38,7 +38,7 @@ pub(crate) struct RequestSummary {
     /// Number of writes: first if the outermost compares succeed, then if they fail.
     pub(crate) writes: [u32; 2],
     /// All puts in the request.
-    pub(crate) puts: SmallVec<[PutSummary; 1]>,
+    pub(crate) puts: SmallVec<PutSummary, 1>,
     /// The lease that the request attaches to a key, or 0.
     pub(crate) lease: i64,
     /// True if the request is known to wait for a lock or a leadership, or to release it.
@@ -313,7 +313,7 @@ fn scan_delete(message: &Bytes, delete: &[u8], branch: Branch, summary: &mut Req
 
 fn scan_txn(message: &Bytes, summary: &mut RequestSummary) -> Option<()> {
     // An explicit stack instead of recursion, because the client decides how deep txns are nested.
-    let mut pending: SmallVec<[(&[u8], Option<Branch>); 1]> = smallvec![(&message[..], None)];
+    let mut pending: SmallVec<(&[u8], Option<Branch>), 1> = SmallVec::inline([(&message[..], None)]);
     while let Some((txn, outer)) = pending.pop() {
         fields(txn, |tag, value| {
             let FieldValue::Bytes(bytes) = value else { return Some(()) };

@@ -295,7 +295,7 @@ impl FakeMember {
     async fn answer(&self, request: http::Request<RecvStream>, mut respond: SendResponse<Bytes>) -> Option<()> {
         let path = request.uri().path().to_owned();
         if path == "/grpc.health.v1.Health/Check" {
-            if self.0.lost_checks.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |left| left.checked_sub(1)).is_ok() {
+            if self.0.lost_checks.try_update(Ordering::SeqCst, Ordering::SeqCst, |left| left.checked_sub(1)).is_ok() {
                 respond.send_response(head_of(502), true).unwrap();
                 return Some(());
             }

@@ -241,7 +241,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
             return Ok(None);
         }
         let before = self.peer.window;
-        for entry in payload.chunks_exact(6) {
+        for entry in payload.as_chunks::<6>().0 {
             let (name, value) = (
                 u16::from_be_bytes([entry[0], entry[1]]),
                 u32::from_be_bytes([entry[2], entry[3], entry[4], entry[5]]),

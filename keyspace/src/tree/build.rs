@@ -31,7 +31,7 @@ impl Tree {
         let mut chains = chains.into_iter().peekable();
         while let Some(first) = chains.peek() {
             let separator = if leaves.is_empty() { [].into() } else { separator(&last_key, first.key()) };
-            let entries = Entries::of(chains.by_ref().take(FILL_LEN).collect::<SmallVec<_>>());
+            let entries = Entries::of(chains.by_ref().take(FILL_LEN).collect::<SmallVec<_, _>>());
             last_key.clear();
             last_key.extend_from_slice(entries.key(entries.len() - 1));
             leaves.push(BuiltNode { separator, live: entries.live(), node: Arc::new(Leaf::new(entries)) });

@@ -15,10 +15,10 @@ const PREFIX_INLINE: usize = 40;
 #[derive(Clone, Debug, Default)]
 pub(super) struct KeyHeads {
     /// Invariant: every key starts with this prefix.
-    prefix: SmallVec<[u8; PREFIX_INLINE]>,
+    prefix: SmallVec<u8, PREFIX_INLINE>,
     /// For each key, the eight bytes after the prefix, in big-endian order and padded with zeros. Invariant: ascending,
     /// as the keys are.
-    heads: SmallVec<[u64; NODE_LEN]>,
+    heads: SmallVec<u64, NODE_LEN>,
 }
 
 impl KeyHeads {
@@ -79,7 +79,7 @@ impl KeyHeads {
 
     /// Copies the prefix into a new allocation, and returns the old one.
     pub(super) fn relocate_prefix(&mut self) -> Vec<u8> {
-        let copy = SmallVec::from_slice(&self.prefix);
+        let copy = SmallVec::from(self.prefix.as_slice());
         std::mem::replace(&mut self.prefix, copy).into_vec()
     }
 }
@@ -99,7 +99,7 @@ fn head(tail: &[u8]) -> u64 {
 fn shared_len(a: &[u8], b: &[u8]) -> usize {
     // Whole blocks first, because long keys may share kilobytes.
     const BLOCK: usize = 64;
-    let blocks = a.chunks_exact(BLOCK).zip(b.chunks_exact(BLOCK)).take_while(|(a, b)| a == b).count();
+    let blocks = a.as_chunks::<BLOCK>().0.iter().zip(b.as_chunks::<BLOCK>().0).take_while(|(a, b)| a == b).count();
     let at = blocks * BLOCK;
     at + a[at..].iter().zip(&b[at..]).take_while(|(a, b)| a == b).count()
 }

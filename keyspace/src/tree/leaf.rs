@@ -22,7 +22,7 @@ pub(crate) struct Leaf(RwLock<Entries>);
 pub(super) struct Entries {
     heads: KeyHeads,
     /// Invariant: ascending by key, with one chain for each head.
-    chains: SmallVec<[Chain; NODE_LEN]>,
+    chains: SmallVec<Chain, NODE_LEN>,
     skipped: SkippedKeys,
 }
 
@@ -196,7 +196,7 @@ pub(super) struct Split {
 }
 
 impl Entries {
-    pub(super) fn of(chains: SmallVec<[Chain; NODE_LEN]>) -> Entries {
+    pub(super) fn of(chains: SmallVec<Chain, NODE_LEN>) -> Entries {
         Entries { heads: KeyHeads::of(chains.iter().map(Chain::key)), chains, skipped: SkippedKeys::default() }
     }
 

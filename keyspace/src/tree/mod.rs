@@ -54,7 +54,7 @@ const NODE_LEN: usize = 64;
 const SCAN_LEN: usize = 16;
 
 /// The index of the child at each inner node, from the root down.
-type Path = SmallVec<[usize; 8]>;
+type Path = SmallVec<usize, 8>;
 
 /// The ordered map. A clone is a view: it shares all nodes, but its counts do not change.
 #[derive(Clone, Debug)]
@@ -335,14 +335,14 @@ fn scan(
                 match direction {
                     Direction::Ascending => {
                         for chains in chains.chunks(SCAN_LEN) {
-                            let seen: SmallVec<[&Version; SCAN_LEN]> =
+                            let seen: SmallVec<&Version, SCAN_LEN> =
                                 chains.iter().filter_map(|chain| chain.live_at(at)).collect();
                             seen.into_iter().try_for_each(&mut *visit)?;
                         }
                     }
                     Direction::Descending => {
                         for chains in chains.rchunks(SCAN_LEN) {
-                            let seen: SmallVec<[&Version; SCAN_LEN]> =
+                            let seen: SmallVec<&Version, SCAN_LEN> =
                                 chains.iter().rev().filter_map(|chain| chain.live_at(at)).collect();
                             seen.into_iter().try_for_each(&mut *visit)?;
                         }

@@ -94,7 +94,7 @@ pub(super) struct HubState {
 
 /// All watchers of one range.
 struct Group {
-    entries: SmallVec<[u32; 4]>,
+    entries: SmallVec<u32, 4>,
     /// The index of this group in `HubState::touched` during a delivery.
     touched: u32,
     /// Boxed, because few groups ever have one.

@@ -185,7 +185,7 @@ async fn put(channels: Vec<Connection>, rate: u32, windows: Arc<Mutex<Windows>>)
     let mut ticks = time::interval(Duration::from_secs(1) / rate.max(1));
     ticks.set_missed_tick_behavior(time::MissedTickBehavior::Burst);
     let mut open = JoinSet::new();
-    for n in 0u64.. {
+    for n in 0..u64::MAX {
         let due: Instant = ticks.tick().await;
         let (channel, windows) = (channels[client_of(n)].clone(), Arc::clone(&windows));
         while open.try_join_next().is_some() {}

@@ -98,7 +98,7 @@ impl Pacer {
             }
             Pacer::Closed { end, left } => {
                 let intended = Instant::now();
-                let taken = left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1));
+                let taken = left.try_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1));
                 let left = taken.ok().filter(|_| intended < *end)?;
                 Some(Slot { number: u64::MAX - left, intended })
             }

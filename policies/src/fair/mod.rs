@@ -327,7 +327,7 @@ impl Scheduler {
     /// below its share, the other levels wait too. Otherwise wide requests would never get their seats. Other levels
     /// may go first if the level has reached its share, or if it waits for its own borrowing limit.
     fn next(&self) -> Option<(usize, u32)> {
-        let mut passed: SmallVec<[usize; 8]> = SmallVec::new();
+        let mut passed: SmallVec<usize, 8> = SmallVec::new();
         loop {
             let waiting = (0..self.levels.len()).filter(|at| self.levels[*at].waiting > 0 && !passed.contains(at));
             let at = waiting.min_by(|a, b| self.levels[*a].compare_use(&self.levels[*b]))?;

@@ -14,7 +14,7 @@ const TAB: &str = "  ";
 /// Decodes a file from UTF-8, or from UTF-16 with a byte order mark, which Windows uses.
 pub fn decode(bytes: &[u8]) -> Result<String, Problem> {
     let utf16 = |unit: fn([u8; 2]) -> u16| {
-        let units: Vec<u16> = bytes[2..].chunks_exact(2).map(|pair| unit([pair[0], pair[1]])).collect();
+        let units: Vec<u16> = bytes[2..].as_chunks().0.iter().copied().map(unit).collect();
         String::from_utf16(&units)
             .map_err(|_| Problem::whole("the file is invalid UTF-16; save it as UTF-8".to_owned()))
     };

@@ -442,7 +442,7 @@ impl Ledger {
             let prefix = self.quotas[quota].budget(key)?.to_vec();
             Some(BudgetId { quota, prefix })
         });
-        ids.collect::<smallvec::SmallVec<[BudgetId; 2]>>().into_iter()
+        ids.collect::<smallvec::SmallVec<BudgetId, 2>>().into_iter()
     }
 }
 

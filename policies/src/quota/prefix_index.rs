@@ -34,8 +34,8 @@ impl PrefixIndex {
     }
 
     /// The indexes of the quotas that apply to the key, ascending.
-    pub(super) fn quotas_of(&self, key: &[u8]) -> SmallVec<[usize; 4]> {
-        let mut quotas: SmallVec<_> = self.outwards(self.longest_prefix(key)).map(|at| self.0[at].quota).collect();
+    pub(super) fn quotas_of(&self, key: &[u8]) -> SmallVec<usize, 4> {
+        let mut quotas: SmallVec<_, _> = self.outwards(self.longest_prefix(key)).map(|at| self.0[at].quota).collect();
         quotas.sort_unstable();
         quotas
     }

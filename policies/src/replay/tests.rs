@@ -1,6 +1,6 @@
 use bytes::Bytes;
 use forebay_proto::KeyRange;
-use smallvec::smallvec;
+use smallvec::SmallVec;
 
 use super::*;
 use crate::{ActualCost, Client, Mode, RangeContent, Rpc, file, prefix, recording::RequestShape, testing::start};
@@ -27,7 +27,7 @@ impl Traffic {
             answer: RangeContent::Objects,
             elects: false,
             reveals_sizes: rpc.lists(),
-            puts: if is_put { smallvec![0] } else { smallvec![] },
+            puts: if is_put { [0].into() } else { SmallVec::new() },
         };
         let rule = self.0.name("forebay-catch-all");
         self.0.shapes.push(shape);
@@ -38,7 +38,7 @@ impl Traffic {
             served: Some(Duration::from_millis(10)),
             wait_max: Duration::from_secs(1),
             bytes,
-            value_bytes: if is_put { smallvec![bytes as u32] } else { smallvec![] },
+            value_bytes: if is_put { [bytes as u32].into() } else { SmallVec::new() },
             rule,
             outcome: RecordedOutcome::Answered { succeeded: true, actual: ActualCost::default(), count: None },
         });

@@ -101,7 +101,7 @@ impl DiskReserve {
         // A write needs space in the log and in the db file.
         let needed = bytes.saturating_mul(2);
         let left = |room: i64| Some(room.saturating_sub(needed));
-        let had = self.room.fetch_update(Ordering::Relaxed, Ordering::Relaxed, left);
+        let had = self.room.try_update(Ordering::Relaxed, Ordering::Relaxed, left);
         let is_in = had.is_ok_and(|room| room >= needed);
         if is_in {
             self.taken.fetch_add(bytes, Ordering::Relaxed);

@@ -92,8 +92,8 @@ impl Meta {
         fields[8..12].copy_from_slice(&(self.page_size as u32).to_le_bytes());
         fields[12..16].fill(0);
         let words = [self.root, self.sequence, self.freelist, self.high_water, self.txid];
-        for (word, field) in words.iter().zip(fields[16..CHECKSUMMED].chunks_exact_mut(8)) {
-            field.copy_from_slice(&word.to_le_bytes());
+        for (word, field) in words.iter().zip(fields[16..CHECKSUMMED].as_chunks_mut().0) {
+            *field = word.to_le_bytes();
         }
         let sum = fnv1a(&fields[..CHECKSUMMED]);
         fields[CHECKSUMMED..].copy_from_slice(&sum.to_le_bytes());

@@ -174,7 +174,7 @@ impl TreeCheck<'_, '_> {
         if count > (entries.len() / 8 - skip) as u64 {
             return wrong("free pages inside the list", format!("{count}"));
         }
-        for entry in entries.chunks_exact(8).skip(skip).take(count as usize) {
+        for entry in entries.as_chunks::<8>().0.iter().skip(skip).take(count as usize) {
             let free = page::u64_at(entry, 0);
             if !(2..meta.high_water).contains(&free) || self.used.contains(free) {
                 return wrong("free pages that are not in use", format!("page {free}"));

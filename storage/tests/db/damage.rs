@@ -157,7 +157,7 @@ fn k12_a_huge_overflow_count_takes_no_memory() {
     std::io::copy(&mut db.snapshot(), &mut copy).unwrap();
     db.close();
     let pages: u64 = 16 << 20;
-    for meta in copy.chunks_exact_mut(4096).take(2) {
+    for meta in copy.as_chunks_mut::<4096>().0.iter_mut().take(2) {
         meta[16 + 40..16 + 48].copy_from_slice(&pages.to_le_bytes());
         let sum = meta[16..72]
             .iter()

@@ -241,7 +241,7 @@ impl Chunk {
             let wait_max = Duration::from_millis(events.number());
             let bytes = events.number();
             let RequestShape { rpc, puts, .. } = &recording.shapes[shape as usize];
-            let value_bytes: SmallVec<[u32; 1]> = puts.iter().map(|_| events.number() as u32).collect();
+            let value_bytes: SmallVec<u32, 1> = puts.iter().map(|_| events.number() as u32).collect();
             let (at, served) = (Duration::from_micros(time), Duration::from_micros(events.number()));
             let outcome = match kind {
                 REFUSED => RecordedOutcome::Refused {

@@ -175,7 +175,7 @@ impl StreamPermit {
     pub(crate) fn take(connection: &Arc<Connection>) -> Option<StreamPermit> {
         let max = connection.reserved_max();
         let one_more = |reserved: usize| (reserved < max).then_some(reserved + 1);
-        connection.reserved.fetch_update(Ordering::AcqRel, Ordering::Relaxed, one_more).ok()?;
+        connection.reserved.try_update(Ordering::AcqRel, Ordering::Relaxed, one_more).ok()?;
         Some(StreamPermit { connection: Arc::clone(connection), finite_call: None })
     }
 

@@ -64,6 +64,7 @@ impl ExchangeError {
 
 /// Sends the request head, and as much of the upload as the upstream takes before its response begins. The response's
 /// body sends the rest. A reserved stream is held until both are complete.
+#[expect(clippy::result_large_err, reason = "the upload is given back for the next attempt")]
 pub(crate) async fn exchange(
     connection: &Arc<Connection>,
     mut permit: Option<StreamPermit>,

@@ -59,7 +59,7 @@ impl ReceiveWindow {
     fn grow_to(&mut self, size: usize) -> Option<usize> {
         let by = size.min(self.size_max).checked_sub(self.size).filter(|by| *by > 0)?;
         let add = |widened: usize| Some(widened + by).filter(|widened| *widened <= self.widened_max);
-        self.widened.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).ok()?;
+        self.widened.0.try_update(Ordering::Relaxed, Ordering::Relaxed, add).ok()?;
         (self.size, self.read) = (self.size + by, 0);
         Some(by)
     }

@@ -34,7 +34,7 @@ impl RetryBudget {
     /// Pays for one retry. Returns false if the savings do not suffice.
     pub(crate) fn spend(&self) -> bool {
         let pay = |saved: u32| saved.checked_sub(COST);
-        self.saved.fetch_update(Ordering::Relaxed, Ordering::Relaxed, pay).is_ok()
+        self.saved.try_update(Ordering::Relaxed, Ordering::Relaxed, pay).is_ok()
     }
 }
 

@@ -387,7 +387,7 @@ async fn txns_of_several_keys_at_another_gateway_do_not_delay_single_creates() {
     let store = TxnStore::default();
     let [ours, other] = [(); 2].map(|()| gateway(&store, objects(5000, "")));
     let txns = async {
-        for number in 0.. {
+        for number in 0..u64::MAX {
             call(&other.api(), request(TXN, puts_of(&[format!("/q/a{number}"), format!("/q/b{number}")]))).await;
         }
     };
