@@ -76,7 +76,8 @@ pub fn forebay() -> Result<PathBuf, Missing> {
 /// Returns a program that cargo built with the same profile as this test, such as `examples/tonic`.
 pub fn built(name: &str) -> Option<PathBuf> {
     let test = env::current_exe().ok()?;
-    let beside = test.parent()?.parent()?;
+    // Cargo puts a test at PROFILE/build/PACKAGE/HASH/out/TEST.
+    let beside = test.ancestors().find(|dir| dir.ends_with("build"))?.parent()?;
     // With a separate build directory, tests run from there, and programs are in the target directory.
     let target = env::var_os("CARGO_TARGET_DIR").unwrap_or_else(|| "target".into());
     let target = Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(target).join(beside.file_name()?);
