@@ -15,7 +15,7 @@ use forebay_storage::{
     schema,
     snap::Membership,
 };
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use prost::Message as _;
 use tonic::Status;
 
@@ -176,6 +176,8 @@ impl ReplicatedState {
         let batch = keyspace.publish();
         self.quotas.refresh(&keyspace);
         backend.add(batch.iter().cloned().map(BackendOp::Batch).chain(self.ops.drain(..)), index, term);
+        // Hand the lock to a waiting compactor. Otherwise it may not get a turn while entries keep coming.
+        MutexGuard::unlock_fair(keyspace);
         batch
     }
 

@@ -22,7 +22,7 @@ use forebay_storage::{
     failpoint::{Point, reach},
     schema,
 };
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::oneshot;
 
 use super::{memory::MemoryLimit, shrink::Shrinker};
@@ -337,6 +337,8 @@ fn step(revision: i64, keyspace: &Mutex<Keyspace>, quotas: &Quotas, backend: &Ba
         CompactStep::Idle => (true, 0),
     };
     reach(Point::CompactStepped);
+    // Hand the lock to a waiting write, because the pause before the next step may be zero.
+    MutexGuard::unlock_fair(keyspace);
     CompactionStep { is_last, removed, removed_bytes, took: start.elapsed() }
 }
 
