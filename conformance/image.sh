@@ -4,7 +4,7 @@
 # Usage: conformance/image.sh               (the build takes minutes)
 #        IMAGE=forebay:0.1.0 conformance/image.sh      tests an existing image
 # If no registry can be reached, set STAND_INS=1. The script then builds both base images under their usual names, from
-# Debian's packages (like the originals) and this machine's Rust. This needs root, debootstrap and Rust 1.95.
+# Debian's packages (like the originals) and this machine's Rust. This needs root, debootstrap and Rust 1.100.
 # If podman's defaults do not work, set its command in PODMAN, and more flags for `podman run` in PODMAN_RUN:
 #   PODMAN="podman --runtime runc --cgroup-manager cgroupfs" PODMAN_RUN="--ulimit nofile=4096:4096 --ulimit nproc=4096:4096"
 set -euo pipefail
@@ -32,7 +32,7 @@ ok() { echo "ok: $1"; }
 
 stand_ins() {
   command -v debootstrap >/dev/null || skip "no debootstrap; apt-get install debootstrap"
-  rustc --version | grep -q ' 1\.95\.' || skip "the image is built with Rust 1.95; rustup default 1.95"
+  rustc --version | grep -q ' 1\.100\.' || skip "the image is built with Rust 1.100; rustup default 1.100"
   debootstrap --variant=minbase --include=gcc,libc6-dev,ca-certificates,python3 bookworm "$work/build" >"$work/log" 2>&1 \
     || { tail "$work/log" >&2; exit 1; }
   local rust; rust=$(rustc --print sysroot)
@@ -40,7 +40,7 @@ stand_ins() {
   # This machine's CA certificates, for fetching crates.
   cp -L /etc/ssl/certs/ca-certificates.crt "$work/build/etc/ssl/certs/"
   tar -C "$work/build" -c . | "${podman[@]}" import -q -c 'ENV CARGO_HOME=/usr/local/cargo' \
-    -c 'ENV PATH=/usr/local/bin:/usr/bin:/bin' - docker.io/library/rust:1.95-bookworm
+    -c 'ENV PATH=/usr/local/bin:/usr/bin:/bin' - docker.io/library/rust:1.100-bookworm
   rm -rf "$work/build"
   mkdir -p "$work/debs" "$work/root"/{etc,tmp,home/nonroot}
   (

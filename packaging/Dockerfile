@@ -1,5 +1,5 @@
 # docker build -f packaging/Dockerfile -t forebay:0.1.0 . && docker run --rm -p 2379:2379 forebay:0.1.0
-FROM rust:1.95-bookworm AS build
+FROM rust:1.100-bookworm AS build
 WORKDIR /src
 COPY . .
 # Keep the symbols, for backtraces. Leave out the line tables, which would be four fifths of the image.
