@@ -49,7 +49,7 @@ pub fn run(args: &[String]) -> Result<ExitCode, (u8, Vec<Problem>)> {
 
 /// Returns a problem if the directory of a report file does not exist.
 fn missing_directory(path: &str) -> Option<Problem> {
-    let dir = Path::new(path).parent().filter(|dir| !dir.as_os_str().is_empty() && !dir.is_dir())?;
+    let dir = Path::new(path).parent().filter(|dir| !dir.is_empty() && !dir.is_dir())?;
     Some(Problem::new(format!("--report={path}: there is no directory {}", dir.display())))
 }
 

@@ -118,7 +118,7 @@ impl LogOutput {
         match text {
             "default" | "stderr" | "systemd/journal" => LogOutput::Stderr,
             "stdout" => LogOutput::Stdout,
-            path => LogOutput::File(PathBuf::from(path.strip_prefix("file://").unwrap_or(path))),
+            path => LogOutput::File(PathBuf::from(path.trim_prefix("file://"))),
         }
     }
 }

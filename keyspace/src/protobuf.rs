@@ -19,7 +19,7 @@ pub(crate) const fn bytes_tag(field: u8) -> u8 {
 #[inline]
 pub(crate) const fn varint_len(value: u64) -> usize {
     // One byte for each started group of seven bits. Zero also needs one byte.
-    ((64 - (value | 1).leading_zeros() as usize) * 9 + 64) / 64
+    ((value | 1).bit_width() as usize * 9 + 64) / 64
 }
 
 /// Writes `value` as a varint.

@@ -322,7 +322,7 @@ impl WindowSums {
 impl LatencyHistogram {
     fn record(&mut self, duration: Duration) {
         let micros = u64::try_from(duration.as_micros()).unwrap_or(u64::MAX);
-        let bucket = (u64::BITS - micros.leading_zeros()) as usize;
+        let bucket = micros.bit_width() as usize;
         let bucket = &mut self.0[bucket.min(self.0.len() - 1)];
         *bucket = bucket.saturating_add(1);
     }

@@ -33,7 +33,7 @@ pub fn read_line(lines: &mut impl BufRead, text: &mut String) -> io::Result<bool
     let mut bytes = Vec::new();
     let len = lines.take(LINE_MAX).read_until(b'\n', &mut bytes)?;
     let line = String::from_utf8_lossy(&bytes);
-    let line = line.strip_prefix('\u{feff}').unwrap_or(&line);
+    let line = line.trim_prefix('\u{feff}');
     let is_too_long = len as u64 == LINE_MAX && !line.ends_with('\n');
     let is_cut =
         || !line.ends_with('\n') && serde_json::from_str::<IgnoredAny>(line).is_err_and(|error| error.is_eof());

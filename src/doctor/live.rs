@@ -169,7 +169,7 @@ impl LiveDoctor {
             let lines: String = shown.iter().map(|(check, evidence)| format!("[!]{check} {evidence}\n")).collect();
             let listed = body.collect().await.map(|body| body.to_bytes()).unwrap_or_default();
             let listed = String::from_utf8_lossy(&listed);
-            format!("{}{lines}ok\n", listed.strip_suffix("ok\n").unwrap_or(&listed))
+            format!("{}{lines}ok\n", listed.trim_suffix("ok\n"))
         };
         head.headers.remove(CONTENT_LENGTH);
         Response::from_parts(head, text.into())

@@ -51,7 +51,7 @@ fn parse_more<S>(flags: &[Flag<S>], settings: &mut S, args: &[String], set: Vec<
         if body == "-" {
             break;
         }
-        let body = body.strip_prefix('-').unwrap_or(body);
+        let body = body.trim_prefix('-');
         if body.starts_with(['-', '=']) {
             given.errors.push(Problem { text: format!("bad flag syntax: {}", one_line(arg)), hint: None });
             continue;
@@ -130,7 +130,7 @@ pub fn with_aliases(args: &[String], aliases: &[(&str, &str)]) -> Vec<String> {
     let renamed = args.iter().map(|arg| {
         after_flags |= arg == "--";
         let Some(body) = arg.strip_prefix('-').filter(|_| !after_flags) else { return arg.clone() };
-        let body = body.strip_prefix('-').unwrap_or(body);
+        let body = body.trim_prefix('-');
         let (name, value) = body.split_once('=').map_or((body, None), |(name, value)| (name, Some(value)));
         match (aliases.iter().chain(&OUTPUT).find(|(other, _)| *other == name), value) {
             (None, _) => arg.clone(),

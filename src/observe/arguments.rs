@@ -130,7 +130,7 @@ impl Arguments {
             return Err(Problem::new("--endpoint must be a port without TLS").hint("use one of --listen-metrics-urls"));
         }
         let given = |text: String| (!text.is_empty()).then_some(text);
-        let endpoint = settings.endpoint.strip_prefix("http://").unwrap_or(&settings.endpoint);
+        let endpoint = settings.endpoint.trim_prefix("http://");
         Ok(Arguments {
             endpoint: endpoint.trim_end_matches('/').to_owned(),
             once: settings.once,

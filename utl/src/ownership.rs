@@ -71,7 +71,7 @@ impl Ownership {
 pub(crate) fn outermost_missing(path: &Path) -> (PathBuf, PathBuf) {
     let mut missing = path;
     for parent in path.ancestors().skip(1) {
-        let parent = if parent.as_os_str().is_empty() { Path::new(".") } else { parent };
+        let parent = if parent.is_empty() { Path::new(".") } else { parent };
         if parent.exists() {
             return (missing.to_owned(), parent.to_owned());
         }

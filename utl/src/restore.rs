@@ -186,7 +186,7 @@ fn without_missing_detours(path: &Path) -> PathBuf {
             direct.push(component);
         }
     }
-    if direct.as_os_str().is_empty() { PathBuf::from(".") } else { direct }
+    if direct.is_empty() { PathBuf::from(".") } else { direct }
 }
 
 /// The term of the first entries in a new cluster's log.

@@ -106,7 +106,7 @@ fn is_word(piece: &str) -> bool {
 
 /// Returns true for `12`, `1.5`, and for a remaining TTL such as `99s`.
 fn is_number(piece: &str) -> bool {
-    let digits = piece.strip_suffix('s').unwrap_or(piece);
+    let digits = piece.trim_suffix('s');
     !digits.is_empty() && digits.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.')
 }
 

@@ -27,7 +27,7 @@ pub fn question(id: u16, name: &str) -> Result<Vec<u8>, Error> {
 /// Fails unless a name can be the subject of a query.
 pub(super) fn check_name(name: &str) -> Result<(), Error> {
     let is_label = |label: &str| (1..=63).contains(&label.len()) && label.bytes().all(is_name_byte);
-    let labels = name.strip_suffix('.').unwrap_or(name);
+    let labels = name.trim_suffix('.');
     if labels.len() <= 253 && labels.split('.').all(is_label) { Ok(()) } else { Err(Error::Name(name.to_owned())) }
 }
 

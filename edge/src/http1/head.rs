@@ -92,7 +92,7 @@ pub(super) struct Head {
 impl Head {
     /// Parses a complete head.
     pub(super) fn parse(bytes: &[u8]) -> Result<Head, InvalidRequestHead> {
-        let mut lines = bytes.split(|byte| *byte == b'\n').map(|line| line.strip_suffix(b"\r").unwrap_or(line));
+        let mut lines = bytes.split(|byte| *byte == b'\n').map(|line| line.trim_suffix(b"\r"));
         let (method, uri, version) = request_line(lines.next().unwrap_or_default())?;
         let headers = fields(lines)?;
         let (length, is_clear) = length(version, &headers)?;

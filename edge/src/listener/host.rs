@@ -10,7 +10,7 @@ use http::{Method, Request, Version, header::HOST};
 /// Removes the port from a host if it is the default port of the scheme.
 pub(crate) fn without_default_port<'h>(scheme: &str, host: &'h str) -> &'h str {
     let port = if scheme.eq_ignore_ascii_case("https") { ":443" } else { ":80" };
-    host.strip_suffix(port).unwrap_or(host)
+    host.trim_suffix(port)
 }
 
 /// The reason why the host of a request is not valid; `None` if it is.

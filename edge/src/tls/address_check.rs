@@ -65,7 +65,7 @@ impl AddressCheck {
             return true;
         }
         // Only a whole label can be a wildcard.
-        let hosts = read.hosts().filter(|host| !host.strip_prefix("*.").unwrap_or(host).contains('*'));
+        let hosts = read.hosts().filter(|host| !host.trim_prefix("*.").contains('*'));
         self.allows_names((address, hosts.map(str::to_owned).collect())).await
     }
 

@@ -181,7 +181,7 @@ impl Connector {
 
 fn server_name(host: &str) -> Result<ServerName<'static>, Error> {
     // An IPv6 address has brackets in a URL. It may also have a zone, which certificates do not name.
-    let bare = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host);
+    let bare = host.strip_circumfix('[', ']').unwrap_or(host);
     let bare = bare.split_once('%').map_or(bare, |(address, _)| address);
     ServerName::try_from(bare.to_owned()).map_err(|_| Error::ServerName(host.to_owned()))
 }

@@ -48,14 +48,14 @@ pub(super) fn is_valid_for_name(certificate: &CertificateDer<'_>, name: &str) ->
 /// Returns true if a host name from a certificate covers `name`. A wildcard stands for exactly one label, the first.
 /// A final dot is ignored.
 fn covers(own: &str, name: &str) -> bool {
-    let relative = name.strip_suffix('.').unwrap_or(name);
+    let relative = name.trim_suffix('.');
     let is_in_wildcard = match (own.strip_prefix("*."), relative.split_once('.')) {
         (Some(domain), Some((label, rest))) => {
             !label.is_empty() && !rest.is_empty() && domain.eq_ignore_ascii_case(rest)
         }
         _ => false,
     };
-    is_in_wildcard || (!relative.is_empty() && own.strip_suffix('.').unwrap_or(own).eq_ignore_ascii_case(relative))
+    is_in_wildcard || (!relative.is_empty() && own.trim_suffix('.').eq_ignore_ascii_case(relative))
 }
 
 #[cfg(test)]

@@ -238,7 +238,7 @@ fn text(string: &Element<'_>) -> Option<String> {
         T61_STRING => Some(string.content.iter().copied().map(char::from).collect()),
         BMP_STRING => {
             let (units, []) = string.content.as_chunks::<2>() else { return None };
-            let units = units.strip_suffix(&[[0, 0]]).unwrap_or(units);
+            let units = units.trim_suffix(&[[0, 0]]);
             units.iter().map(|unit| char::from_u32(u16::from_be_bytes(*unit).into())).collect()
         }
         _ => None,

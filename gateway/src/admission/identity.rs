@@ -266,7 +266,7 @@ impl Identities {
 /// The token in this metadata, as the upstream issued it.
 fn token(headers: &HeaderMap) -> Option<&[u8]> {
     let sent = token_field(headers)?.1.as_bytes();
-    Some(sent.strip_prefix(b"Bearer ").unwrap_or(sent))
+    Some(sent.trim_prefix(b"Bearer "))
 }
 
 fn agent(headers: &HeaderMap) -> Option<Arc<str>> {

@@ -202,7 +202,7 @@ pub(super) async fn wait_until_fresh(
         }
         Err(_) => return Err(NotServable::Pass(MirrorOutcome::Unconfirmed)),
     };
-    state.reach(serving, revision, LAG_MAX).await.then_some(()).ok_or(NotServable::Pass(MirrorOutcome::Lagging))
+    state.reach(serving, revision, LAG_MAX).await.ok_or(NotServable::Pass(MirrorOutcome::Lagging))
 }
 
 fn header(state: &MirrorState) -> ResponseHeader {

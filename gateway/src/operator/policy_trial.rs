@@ -1,6 +1,7 @@
 //! Tries a policy file on the recorded requests: `/forebay/v1/policy/try`.
 
 use std::{
+    mem::DropGuard,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -38,16 +39,6 @@ pub(super) enum PolicyTrialError {
     Failed(#[from] JoinError),
 }
 
-/// Stops a replay when its caller has gone away.
-#[derive(Default)]
-struct StopOnDrop(Arc<AtomicBool>);
-
-impl Drop for StopOnDrop {
-    fn drop(&mut self) {
-        self.0.store(true, Ordering::Relaxed);
-    }
-}
-
 impl Admission {
     /// Predicts what a policy would have done with the recorded requests.
     pub(super) async fn try_policy(&self, policy: Policy) -> Result<PolicyComparison, PolicyTrialError> {
@@ -58,8 +49,9 @@ impl Admission {
         // A replay needs some ten times the memory of the record, so there is one at a time. Its thread goes on when
         // this future is dropped, so the thread has the lock.
         let replay_lock = Arc::clone(&self.0.reporter.recorder.replaying).lock_owned().await;
-        let caller = StopOnDrop::default();
-        let stop = Arc::clone(&caller.0);
+        // Stop the replay when its caller has gone away.
+        let stop = Arc::new(AtomicBool::new(false));
+        let _caller = DropGuard::new(Arc::clone(&stop), |stop| stop.store(true, Ordering::Relaxed));
         let began = now();
         let admission = self.clone();
         let active_policy = self.0.active_policy.load_full();

@@ -90,7 +90,7 @@ impl Address {
 
     /// Makes the address of a Unix socket from the text after `unix:` or `unixs:`. Returns `None` if it has no path.
     fn of_socket(scheme: Scheme, text: &str) -> Option<Address> {
-        let socket = PathBuf::from(text.strip_prefix("//").unwrap_or(text));
+        let socket = PathBuf::from(text.trim_prefix("//"));
         let authority = socket.file_name()?.to_string_lossy().parse().unwrap_or(Authority::from_static("localhost"));
         Some(Address { scheme, authority, socket: Some(socket), is_absolute: false })
     }
@@ -112,7 +112,7 @@ impl FromStr for Address {
             "https" => Scheme::HTTPS,
             other => return Err(AddressError::Scheme(text.to_owned(), other.to_owned())),
         };
-        let authority: Authority = rest.strip_suffix('/').unwrap_or(rest).parse().map_err(|_| malformed())?;
+        let authority: Authority = rest.trim_suffix('/').parse().map_err(|_| malformed())?;
         let has_user = authority.as_str().contains('@');
         let port = authority.as_str().strip_prefix(authority.host()).unwrap_or_default();
         if authority.host().is_empty() || has_user || (!port.is_empty() && authority.port_u16().is_none()) {

@@ -271,7 +271,7 @@ impl FromStr for Segment {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Segment, String> {
-        let inner = text.strip_prefix("segment(").and_then(|rest| rest.strip_suffix(')'));
+        let inner = text.strip_circumfix("segment(", ')');
         inner
             .and_then(depth)
             .map(Segment)

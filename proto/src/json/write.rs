@@ -4,6 +4,8 @@
 //! also come in several parts. So each message is first split into its fields, which are slices. Then they are sorted
 //! if necessary, which is rare, and written.
 
+use std::fmt::NumBuffer;
+
 use super::{
     Error, MESSAGE_DEPTH_MAX,
     schema::{Field, Kind, Message, Schema},
@@ -251,24 +253,11 @@ fn take<'a>(rest: &mut &'a [u8], len: usize) -> Result<&'a [u8], Error> {
 }
 
 fn signed(number: i64, out: &mut Vec<u8>) {
-    if number < 0 {
-        out.push(b'-');
-    }
-    decimal(number.unsigned_abs(), out);
+    out.extend_from_slice(number.format_into(&mut NumBuffer::new()).as_bytes());
 }
 
-fn decimal(mut number: u64, out: &mut Vec<u8>) {
-    let mut digits = [0; 20];
-    let mut start = digits.len();
-    loop {
-        start -= 1;
-        digits[start] = b'0' + (number % 10) as u8;
-        number /= 10;
-        if number == 0 {
-            break;
-        }
-    }
-    out.extend_from_slice(&digits[start..]);
+fn decimal(number: u64, out: &mut Vec<u8>) {
+    out.extend_from_slice(number.format_into(&mut NumBuffer::new()).as_bytes());
 }
 
 /// Appends a JSON string. Only quotes, backslashes and control characters are escaped.

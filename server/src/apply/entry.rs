@@ -137,7 +137,7 @@ fn announcement(request: V2Request) -> Result<InternalRaftRequest, EntryError> {
         let set = ClusterVersionSetRequest { ver: value };
         return Ok(InternalRaftRequest { header, cluster_version_set: Some(set), ..Default::default() });
     }
-    let member = path.strip_prefix("/0/members/").and_then(|rest| rest.strip_suffix("/attributes"));
+    let member = path.strip_circumfix("/0/members/", "/attributes");
     let Some(member) = member.filter(|_| method == "PUT") else { return Err(EntryError::Store2 { method, path }) };
     let (Ok(member_id), Ok(attributes)) = (u64::from_str_radix(member, 16), serde_json::from_str(&value)) else {
         return Err(EntryError::Announcement { path });

@@ -11,7 +11,7 @@ const LONG: usize = 50;
 
 /// Sorts `data` in the same order as Go.
 pub fn sort<T>(data: &mut [T], is_less: impl Fn(&T, &T) -> bool) {
-    let limit = usize::BITS - data.len().leading_zeros();
+    let limit = data.len().bit_width();
     let end = data.len();
     Sorter { data, is_less }.sort(0, end, limit);
 }
@@ -199,7 +199,7 @@ impl<T, F: Fn(&T, &T) -> bool> Sorter<'_, T, F> {
     fn break_patterns(&mut self, start: usize, end: usize) {
         let len = end - start;
         let mut random = len as u64;
-        let mask = (1usize << (usize::BITS - len.leading_zeros())) - 1;
+        let mask = (1usize << len.bit_width()) - 1;
         let middle = start + len / 4 * 2;
         for at in middle - 1..=middle + 1 {
             random ^= random << 13;

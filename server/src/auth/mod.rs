@@ -286,7 +286,7 @@ impl Auth {
     fn by_token(&self, token: &HeaderValue) -> IdentityLookup {
         // A token that is not valid text becomes an empty one, and is refused like any invalid token.
         let token = std::str::from_utf8(token.as_bytes()).unwrap_or_default();
-        let token = token.strip_prefix("Bearer ").unwrap_or(token);
+        let token = token.trim_prefix("Bearer ");
         match &self.tokens {
             Tokens::Simple(tokens) => match tokens.find(token, Instant::now()) {
                 TokenLookup::User(user) => IdentityLookup::As(Caller::new(user, self.revision())),

@@ -37,8 +37,7 @@ impl TombstoneSpace {
 
     /// Accepts a delete whose tombstones take this many bytes, if the db can grow by as much.
     pub(crate) fn reserve(&self, bytes: u64) -> Result<(), Status> {
-        if let Err(left) = self.left.try_update(Ordering::Relaxed, Ordering::Relaxed, |left| left_after(left, bytes))
-        {
+        if let Err(left) = self.left.try_update(Ordering::Relaxed, Ordering::Relaxed, |left| left_after(left, bytes)) {
             return Err(Status::resource_exhausted(format!(
                 "forebay: the delete needs {} MiB of disk space until the next compaction, but there are only {} MiB; \
                  delete fewer keys at a time, and compact in between",

@@ -243,7 +243,7 @@ impl Node {
         }
         let is_proposal = message.msg_type == MessageType::MsgPropose;
         if is_proposal && (!self.takes_proposals() || !self.delayed.is_empty()) {
-            return self.delayed.push(message).then_some(()).ok_or(StepError::ProposalDropped);
+            return self.delayed.push(message).ok_or(StepError::ProposalDropped);
         }
         let result = self.raw.step(message);
         self.redraw_timeout();

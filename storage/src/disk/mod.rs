@@ -160,7 +160,7 @@ pub fn if_possible(result: io::Result<()>) -> io::Result<()> {
 
 /// The directories in which a new name appears when `path` is created, the innermost first.
 fn parents_of_missing(path: &Path, exists: impl Fn(&Path) -> bool) -> Vec<&Path> {
-    let named = path.ancestors().filter(|ancestor| !ancestor.as_os_str().is_empty());
+    let named = path.ancestors().filter(|ancestor| !ancestor.is_empty());
     let missing = named.take_while(|ancestor| !exists(ancestor));
     missing.filter(|missing| missing.parent().is_some()).map(directory_of).collect()
 }
@@ -168,7 +168,7 @@ fn parents_of_missing(path: &Path, exists: impl Fn(&Path) -> bool) -> Vec<&Path>
 /// The directory that contains a path. For a bare name, it is `.`.
 #[must_use]
 pub fn directory_of(path: &Path) -> &Path {
-    path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
+    path.parent().filter(|parent| !parent.is_empty()).unwrap_or(Path::new("."))
 }
 
 /// The file system of the operating system.

@@ -100,7 +100,7 @@ impl MemoryBudget {
 
     /// The line for reads of this many bytes.
     pub(super) fn read_line(&self, bytes: usize) -> &ReadLine {
-        &self.read_lines[(u32::BITS - self.share_of(bytes).units.leading_zeros()) as usize]
+        &self.read_lines[self.share_of(bytes).units.bit_width() as usize]
     }
 
     /// Closes connections that are too slow for the memory that they hold, if other requests need memory. Call this
