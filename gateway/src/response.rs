@@ -225,6 +225,8 @@ pub(crate) fn is_overload(headers: &HeaderMap) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[tokio::test]
@@ -232,7 +234,7 @@ mod tests {
         let (long, short) = (vec![1; 2 * REUSED_BYTES_MAX], vec![2; 10]);
         let body = Bytes::from([grpc::framed(&long), grpc::framed(&short)].concat());
         let mut reader = ResponseReader::new(Response::new(Body::full(body)));
-        assert!(matches!(reader.next().await, Ok(ResponsePart::Message(first)) if first == long && first.is_unique()));
-        assert!(matches!(reader.next().await, Ok(ResponsePart::Message(second)) if second == short));
+        assert_matches!(reader.next().await, Ok(ResponsePart::Message(first)) if first == long && first.is_unique());
+        assert_matches!(reader.next().await, Ok(ResponsePart::Message(second)) if second == short);
     }
 }

@@ -156,6 +156,8 @@ fn garbage(change: &Change, from: i64, revision: i64) -> impl Iterator<Item = &V
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -168,7 +170,7 @@ mod tests {
         drop(keyspace.compact(101).unwrap());
         keyspace.publish();
         for left in [90, 80, 70] {
-            assert!(matches!(keyspace.compact_step(10), CompactStep::Removed(_)));
+            assert_matches!(keyspace.compact_step(10), CompactStep::Removed(_));
             assert_eq!(keyspace.reader().history(0, usize::MAX).len(), left);
         }
     }

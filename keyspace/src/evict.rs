@@ -257,7 +257,7 @@ fn cutoff(by_rank: &[u64], mut wanted: u64) -> Option<(usize, u64)> {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
+    use std::{assert_matches, sync::Arc};
 
     use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 
@@ -375,7 +375,7 @@ mod tests {
             if round % 100 == 99 {
                 keyspace.compact(keyspace.revision() - 20).unwrap();
                 keyspace.publish();
-                assert!(matches!(keyspace.compact_step(usize::MAX), CompactStep::Finished(..)));
+                assert_matches!(keyspace.compact_step(usize::MAX), CompactStep::Finished(..));
             }
             evictor.evict(random.random_range(0..700), keyspace.revision());
 
@@ -457,7 +457,7 @@ mod tests {
         keyspace.publish();
         keyspace.compact(2).unwrap();
         keyspace.publish();
-        assert!(matches!(keyspace.compact_step(usize::MAX), CompactStep::Finished(2, removed) if removed.len() == 1));
+        assert_matches!(keyspace.compact_step(usize::MAX), CompactStep::Finished(2, removed) if removed.len() == 1);
         evictor.forget_compacted(2);
         let history = keyspace.reader().history(2, usize::MAX);
         let changes = history[0].changes.iter().map(|change| (change.version.key(), change.version.is_tombstone()));

@@ -219,6 +219,8 @@ impl Iterator for Fields {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
     use crate::etcdserverpb::{Compare, PutRequest, RangeRequest, RequestHeader};
 
@@ -277,8 +279,8 @@ mod tests {
             other => panic!("{depth}: {other:?}"),
         };
         assert_eq!((depth_of(TXN_DEPTH_MAX + 1), depth_of(5_000)), (TXN_DEPTH_MAX + 1, 5_000));
-        assert!(matches!(decode_txn(encoded(5_001)), Err(NestingError::Recursion)));
-        assert!(matches!(decode_txn(encoded(100_000)), Err(NestingError::Recursion)));
+        assert_matches!(decode_txn(encoded(5_001)), Err(NestingError::Recursion));
+        assert_matches!(decode_txn(encoded(100_000)), Err(NestingError::Recursion));
     }
 
     #[test]

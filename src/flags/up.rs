@@ -81,6 +81,8 @@ pub fn load(
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     fn load(args: &[&str], env: &[(&str, &str)]) -> Invocation<ServerConfig> {
@@ -103,7 +105,7 @@ mod tests {
     #[test]
     fn the_number_of_a_release_in_the_environment_is_no_flag() {
         for variable in [("ETCD_VERSION", "3.5.9"), ("FOREBAY_VERSION", "1")] {
-            assert!(matches!(load(&[], &[variable]), Invocation::Run(_)), "{variable:?}");
+            assert_matches!(load(&[], &[variable]), Invocation::Run(_), "{variable:?}");
         }
     }
 

@@ -75,6 +75,8 @@ pub(super) fn single_path(what: &str, words: Vec<String>) -> Result<PathBuf, Fai
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
     use crate::flags::table::Slot;
 
@@ -90,7 +92,7 @@ mod tests {
             let words = read(&flags, &mut revision, &words(line)).expect("it reads");
             assert_eq!((revision, words), (7, vec!["file".to_owned()]), "{line}");
         }
-        assert!(matches!(read(&flags, &mut 0, &words("--revision 7")), Err(Failure::Flags(_))));
+        assert_matches!(read(&flags, &mut 0, &words("--revision 7")), Err(Failure::Flags(_)));
     }
 
     #[test]

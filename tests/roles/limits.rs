@@ -2,6 +2,7 @@
 //! leases and restarts. None may work. Rates use a monotonic clock, so changing the system time does not help either.
 
 use std::{
+    assert_matches,
     net::{Ipv4Addr, SocketAddr},
     path::Path,
     time::{Duration, Instant},
@@ -93,7 +94,7 @@ async fn read_until(connections: Vec<Connection>, end: Instant) -> usize {
         reads.spawn(async move {
             let read = client.range(RangeRequest { key: "k".into(), ..Default::default() }).await;
             let refused = read.as_ref().err().map(Status::code);
-            assert!(matches!(refused, None | Some(Code::ResourceExhausted)), "{read:?}");
+            assert_matches!(refused, None | Some(Code::ResourceExhausted), "{read:?}");
             refused.is_none()
         });
     }

@@ -204,6 +204,8 @@ fn refusal(status: &Status) -> Error {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -240,6 +242,6 @@ mod tests {
     #[test]
     fn a_status_without_a_source_is_an_answer() {
         let status = Status::unavailable("etcdserver: no leader");
-        assert!(matches!(LostRequest::new(&status), LostRequest::Refused(error) if error.is_unavailable()));
+        assert_matches!(LostRequest::new(&status), LostRequest::Refused(error) if error.is_unavailable());
     }
 }

@@ -1,6 +1,7 @@
 //! Tests the client with servers that fail in different ways.
 
 use std::{
+    assert_matches,
     pin::Pin,
     sync::{
         Arc,
@@ -208,7 +209,7 @@ async fn a_write_on_a_connection_that_breaks_is_not_sent_again() {
     let (bad, broken) = breaking().await;
     let alone = client(&[&bad]).await;
     let error = put(&alone, "").await.expect_err("the connection breaks");
-    assert!(matches!(error, Error::Broken(_)), "{error:?}");
+    assert_matches!(error, Error::Broken(_));
     assert_eq!(error.to_string(), "rpc error: code = Unavailable desc = error reading from server: EOF");
     assert_eq!(broken.load(Ordering::SeqCst), 1);
     // A read is sent again to the other endpoint.
@@ -240,7 +241,7 @@ async fn an_http_error_has_the_code_of_the_go_client_and_only_reads_are_retried(
 #[tokio::test]
 async fn a_stream_that_a_load_balancer_ends_without_a_status_is_broken() {
     let error = put(&client(&[&balancing(200, "").await.0]).await, "").await.expect_err("there is no response");
-    assert!(matches!(error, Error::Broken(_)), "{error:?}");
+    assert_matches!(error, Error::Broken(_));
 }
 
 #[tokio::test]

@@ -128,6 +128,8 @@ fn records<T>(
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
     use crate::dns::test_server::{Reply, srv};
 
@@ -149,7 +151,7 @@ mod tests {
                 // The flags of a query instead of a response.
                 foreign[2] = 0;
             }
-            assert!(matches!(answer(&asked, &foreign), Err(Error::Malformed(_))));
+            assert_matches!(answer(&asked, &foreign), Err(Error::Malformed(_)));
         }
     }
 
@@ -161,7 +163,7 @@ mod tests {
             let mut message = asked.clone();
             (message[2], message[7]) = (0x80, 1);
             message.extend([0xc0, target, 0, 33, 0, 1, 0, 0, 0, 0, 0, 0]);
-            assert!(matches!(answer(&asked, &message), Err(Error::Malformed(_))), "{target}");
+            assert_matches!(answer(&asked, &message), Err(Error::Malformed(_)), "{target}");
         }
     }
 

@@ -1,8 +1,11 @@
 //! Lookups against servers in this process.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicBool, Ordering},
+use std::{
+    assert_matches,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
 };
 
 use simple_dns::{Name, rdata::RData};
@@ -45,7 +48,7 @@ async fn one_kind_of_address_is_enough() {
     for name in ["etcd.ns.svc", "fails6.test", "drops6.test"] {
         assert_eq!(dns.ips(name).await.unwrap(), [IPV4], "{name}");
     }
-    assert!(matches!(dns.ips("missing.drops6.test").await, Err(Error::NoSuchName)));
+    assert_matches!(dns.ips("missing.drops6.test").await, Err(Error::NoSuchName));
     assert!(began.elapsed() < dns.config.timeout, "a dropped query for IPv6 is not waited for");
     assert_eq!(dns.ips("only6.test").await.unwrap(), [IPV6]);
     let mut both = dns.ips("both.test").await.unwrap();
@@ -59,8 +62,8 @@ async fn the_search_goes_on_after_a_domain_that_is_empty_or_broken() {
     for ndots in [1, 5] {
         let dns = resolver(&[server], &format!("search empty broken svc\noptions ndots:{ndots}"));
         assert_eq!(dns.ips("etcd.ns").await.unwrap(), [IPV4]);
-        assert!(matches!(dns.ips("etcd.ns.").await, Err(Error::NoSuchName)));
-        assert!(matches!(dns.ips("missing").await, Err(Error::Refused(RCODE::ServerFailure))));
+        assert_matches!(dns.ips("etcd.ns.").await, Err(Error::NoSuchName));
+        assert_matches!(dns.ips("missing").await, Err(Error::Refused(RCODE::ServerFailure)));
     }
 }
 
@@ -105,7 +108,7 @@ async fn a_lost_query_is_repeated_until_the_time_is_over() {
     let began = Instant::now();
     let (repeated, silent) = tokio::join!(dns.ips("etcd.ns.svc"), dns.ips("silent"));
     assert_eq!(repeated.unwrap(), [IPV4]);
-    assert!(matches!(silent, Err(Error::Io(error)) if error.kind() == io::ErrorKind::TimedOut));
+    assert_matches!(silent, Err(Error::Io(error)) if error.kind() == io::ErrorKind::TimedOut);
     assert!(began.elapsed() < 7 * dns.config.timeout, "the search ends before each domain has had its time");
 }
 
@@ -140,7 +143,7 @@ async fn an_address_has_all_names_of_its_ptr_records() {
 async fn a_short_name_of_a_service_is_found_under_a_search_domain() {
     let dns = resolver(&serving(&[("_a._tcp.x.svc", &[("h.x", 7)])]).await.config.servers, "search ns.svc svc");
     assert_eq!(dns.srv("_a._tcp.x").await.unwrap()[0].port, 7);
-    assert!(matches!(dns.srv("_b._tcp.x").await, Err(Error::NoSuchName)));
+    assert_matches!(dns.srv("_b._tcp.x").await, Err(Error::NoSuchName));
 }
 
 #[tokio::test]
@@ -150,8 +153,8 @@ async fn records_come_in_order_and_long_answers_by_tcp() {
     assert_eq!(dns.srv("_a._tcp.x").await.unwrap(), [Srv { priority: 1, host: "h.x".into(), port: 7, weight: 9 }]);
     let found = dns.srv("_b._tcp.x").await.unwrap();
     assert_eq!(found.iter().map(|srv| srv.port).collect::<Vec<_>>(), [1, 2, 3, 4]);
-    assert!(matches!(dns.srv("_c._tcp.x").await, Err(Error::NoSuchName)));
-    assert!(matches!(dns.srv("a..b").await, Err(Error::Name(_))));
+    assert_matches!(dns.srv("_c._tcp.x").await, Err(Error::NoSuchName));
+    assert_matches!(dns.srv("a..b").await, Err(Error::Name(_)));
 }
 
 #[tokio::test]

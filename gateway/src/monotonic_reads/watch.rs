@@ -191,6 +191,7 @@ impl<S: Handler> ForwardedWatch<S> {
 #[cfg(test)]
 mod tests {
     use std::{
+        assert_matches,
         sync::atomic::{AtomicI64, Ordering},
         time::Duration,
     };
@@ -315,7 +316,7 @@ mod tests {
         assert_eq!(stream.create(1, 0, 100).await.unwrap(), 100);
         stream.tracker.rollback_detector.watched(101);
         assert_eq!(stream.create(2, 50, 100).await.unwrap(), 101, "nothing is left out for this one");
-        assert!(matches!(stream.create(3, 0, 100).await, Err(CallFailure::Broken(_))));
+        assert_matches!(stream.create(3, 0, 100).await, Err(CallFailure::Broken(_)));
     }
 
     #[tokio::test(start_paused = true)]

@@ -1,6 +1,6 @@
 //! Long-lived connections, forwarding loops, and shutdown.
 
-use std::time::Duration;
+use std::{assert_matches, time::Duration};
 
 use forebay_gateway::{Config, GatewayId, upstream::EndpointRank};
 use forebay_proto::{
@@ -264,7 +264,7 @@ async fn an_endpoint_of_a_minority_cluster_gets_no_calls() {
         setup.fakes.iter().zip(before).map(|(fake, before)| fake.received().len() - before).collect::<Vec<_>>()
     };
     (0..3).zip([7, 7, 8]).for_each(|(fake, cluster)| belongs(fake, cluster));
-    assert!(matches!(calls().await[..], [1..=5, 1..=5, 0]));
+    assert_matches!(calls().await[..], [1..=5, 1..=5, 0]);
     assert_eq!(setup.pool.health()[2].1.as_ref().unwrap().rank, EndpointRank::Foreign);
 
     // The cluster IDs that unreachable endpoints reported before still count.
@@ -277,7 +277,7 @@ async fn an_endpoint_of_a_minority_cluster_gets_no_calls() {
     (0..2).for_each(|fake| belongs(fake, 8));
     setup.fakes[0].set_up(true);
     setup.fakes[1].set_up(true);
-    assert!(matches!(calls().await[..], [1..=4, 1..=4, 1..=4]));
+    assert_matches!(calls().await[..], [1..=4, 1..=4, 1..=4]);
 }
 
 #[tokio::test]

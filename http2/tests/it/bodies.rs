@@ -1,5 +1,7 @@
 //! Requests and responses: their bodies, windows and cancellation.
 
+use std::assert_matches;
+
 use super::*;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -286,7 +288,7 @@ async fn cancelled_requests_leak_nothing_and_do_not_affect_others() {
             if round % 3 > 1 {
                 drop(pieces);
                 let error = body.collect().await.unwrap_err();
-                assert!(matches!(error, Error::Reset(Reason::CANCEL | Reason::INTERNAL_ERROR)), "{error}");
+                assert_matches!(error, Error::Reset(Reason::CANCEL | Reason::INTERNAL_ERROR), "{error}");
             }
         }
     }

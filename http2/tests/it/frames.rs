@@ -1,5 +1,7 @@
 //! Single frames, written by hand, at the server.
 
+use std::assert_matches;
+
 use super::*;
 
 /// Sends the preface and `bytes` to a server. Returns everything that the server sends until it ends the connection.
@@ -39,7 +41,7 @@ async fn the_end_of_an_answer_needs_no_window() {
     let window = frame(4, 0, 0, b"\0\x04\0\0\0\x03");
     let said = answer_to(&[window, frame(1, 4, 1, POST), frame(0, 1, 1, b"abc")].concat()).await;
     let of_stream: Vec<_> = frames(&said).into_iter().filter(|(_, _, stream, _)| *stream == 1).collect();
-    assert!(matches!(of_stream[..], [(1, 4, ..), (0, 0, _, b"abc"), (1, 5, ..)]), "{of_stream:?}");
+    assert_matches!(of_stream[..], [(1, 4, ..), (0, 0, _, b"abc"), (1, 5, ..)], "{of_stream:?}");
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,5 +1,7 @@
 //! Surprising cases of etcd's semantics, one test each. `tests/it/program.rs` compares the rest with a reference.
 
+use std::assert_matches;
+
 use bytes::{Bytes, BytesMut};
 use forebay_proto::{
     Error,
@@ -216,7 +218,7 @@ fn a_key_deleted_and_put_in_one_revision_survives_a_compaction_at_it() {
     assert_eq!(events, [(0, true), (1, false)]);
     keyspace.compact(3).unwrap();
     keyspace.publish();
-    assert!(matches!(keyspace.compact_step(10), CompactStep::Finished(3, removed) if removed.len() == 1));
+    assert_matches!(keyspace.compact_step(10), CompactStep::Finished(3, removed) if removed.len() == 1);
     assert_eq!(keyspace.snapshot().get(b"a", 3).unwrap().value(), b"2");
 }
 
@@ -304,7 +306,7 @@ fn a_range_sees_only_the_earlier_changes_of_its_txn_even_after_later_txns_and_a_
     });
     let expected = [("k000", 1000), ("k300", 700), ("a", 701), ("a", 1)].map(|(key, count)| (bytes(key), count));
     assert_eq!(pages.collect::<Vec<_>>(), expected);
-    assert!(matches!(keyspace.compact_step(10_000), CompactStep::Finished(..)));
+    assert_matches!(keyspace.compact_step(10_000), CompactStep::Finished(..));
 }
 
 #[test]
@@ -316,5 +318,5 @@ fn a_read_only_txn_ends_when_the_check_of_its_length_fails() {
         reader.evaluate_loading(|snapshot| txn_read_checked(snapshot, &request, check))
     };
     assert_eq!(read(3).unwrap().responses.len(), 3);
-    assert!(matches!(read(100), Err(ReadError::Value(ValueError::NoMemory { needed: 3000..3200, .. }))));
+    assert_matches!(read(100), Err(ReadError::Value(ValueError::NoMemory { needed: 3000..3200, .. })));
 }

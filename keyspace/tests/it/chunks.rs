@@ -1,5 +1,7 @@
 //! Tests of RangeStream.
 
+use std::assert_matches;
+
 use bytes::{Bytes, BytesMut};
 use forebay_keyspace::{
     CompactStep, Keyspace,
@@ -112,7 +114,7 @@ fn a_compaction_ends_the_streams_it_overtakes() {
     current.next().unwrap().unwrap();
     keyspace.compact(102).unwrap();
     keyspace.publish();
-    assert!(matches!(keyspace.compact_step(1000), CompactStep::Finished(102, _)));
+    assert_matches!(keyspace.compact_step(1000), CompactStep::Finished(102, _));
     assert_eq!(overtaken.next().unwrap().unwrap_err(), Error::Compacted.into());
     assert!(overtaken.next().is_none(), "an error is the last thing a stream says");
     assert!(current.all(|chunk| chunk.is_ok()));

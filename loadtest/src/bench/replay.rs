@@ -207,6 +207,8 @@ impl Recording {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use forebay_proto::etcdserverpb::{Compare, RequestOp};
     use serde_json::json;
 
@@ -239,8 +241,8 @@ mod tests {
         let times: Vec<u64> = recording.times().map(|at| at.as_secs()).collect();
         assert_eq!(times, [0, 1, 3]);
         let [range, put, txn] = &recording.requests[..] else { panic!("{recording:?}") };
-        assert!(matches!(&range.request, Request::Range(range) if range.revision == 0 && range.limit == 3));
-        assert!(matches!(&put.request, Request::Put(put) if put.lease == 0));
+        assert_matches!(&range.request, Request::Range(range) if range.revision == 0 && range.limit == 3);
+        assert_matches!(&put.request, Request::Put(put) if put.lease == 0);
         assert!(put.client == txn.client && range.client != put.client);
         let Request::Txn(txn) = &txn.request else { panic!("{txn:?}") };
         let Some(Op::RequestPut(put)) = &txn.success[0].request else { panic!("{txn:?}") };

@@ -118,11 +118,13 @@ fn indent_with_spaces(lines: &mut [String]) -> Result<(), Problem> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
     fn text_without_additions_is_borrowed() {
-        assert!(matches!(clean("a:\r\n  b: [1]\r\n"), Ok(Cow::Borrowed(_))));
+        assert_matches!(clean("a:\r\n  b: [1]\r\n"), Ok(Cow::Borrowed(_)));
     }
 
     #[test]

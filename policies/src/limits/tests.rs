@@ -1,3 +1,5 @@
+use std::assert_matches;
+
 use bytes::Bytes;
 use forebay_proto::KeyRange;
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
@@ -183,7 +185,7 @@ fn settling_charges_the_actual_load() {
     let ChargeDecision::Pass(_, receipt) = limiter.ask(now, &request, 900_000, PATIENT).verdict else {
         panic!("refused")
     };
-    assert!(matches!(limiter.ask(now, &request, 200_000, PATIENT).verdict, ChargeDecision::Refuse(_)));
+    assert_matches!(limiter.ask(now, &request, 200_000, PATIENT).verdict, ChargeDecision::Refuse(_));
     limiter.accounts.settle(now, &limiter.policy, receipt, 100_000);
     let ChargeDecision::Pass(_, receipt) = limiter.ask(now, &request, 200_000, PATIENT).verdict else {
         panic!("refused")
@@ -212,7 +214,7 @@ fn concurrency_is_held_until_the_receipt_is_settled() {
     for receipt in held {
         limiter.accounts.settle(now, &limiter.policy, receipt.expect("passed"), 1);
     }
-    assert!(matches!(limiter.ask(now, &watch, 1, PATIENT).verdict, ChargeDecision::Pass(..)));
+    assert_matches!(limiter.ask(now, &watch, 1, PATIENT).verdict, ChargeDecision::Pass(..));
 }
 
 #[test]
@@ -282,7 +284,7 @@ fn a_rule_in_shadow_mode_says_what_it_would_do_and_does_nothing() {
     let shadows: Vec<bool> = (0..3)
         .map(|_| {
             let charge = limiter.ask(now, &request, 1, PATIENT);
-            assert!(matches!(charge.verdict, ChargeDecision::Pass(Duration::ZERO, _)));
+            assert_matches!(charge.verdict, ChargeDecision::Pass(Duration::ZERO, _));
             charge.shadow.is_some()
         })
         .collect();
@@ -330,12 +332,13 @@ fn a_reload_keeps_debts_and_open_watches() {
     limiter.policy = policy("limits: {requests: 2/m, watches: 1}, onLimit: Reject");
     assert!(limiter.get(now, "a", PATIENT).is_err());
     let later = now + Duration::from_secs(60);
-    assert!(
-        matches!(limiter.ask(later, &watch, 1, PATIENT).verdict, ChargeDecision::Refuse(_)),
+    assert_matches!(
+        limiter.ask(later, &watch, 1, PATIENT).verdict,
+        ChargeDecision::Refuse(_),
         "the watch is still open"
     );
     limiter.accounts.settle(later, &limiter.policy, receipt, 1);
-    assert!(matches!(limiter.ask(later, &watch, 1, PATIENT).verdict, ChargeDecision::Pass(..)));
+    assert_matches!(limiter.ask(later, &watch, 1, PATIENT).verdict, ChargeDecision::Pass(..));
 }
 
 #[test]

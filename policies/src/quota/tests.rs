@@ -1,4 +1,7 @@
-use std::collections::{BTreeMap, VecDeque};
+use std::{
+    assert_matches,
+    collections::{BTreeMap, VecDeque},
+};
 
 use bytes::Bytes;
 use forebay_proto::etcdserverpb::{
@@ -286,7 +289,7 @@ fn while_the_branch_is_unknown_both_count_and_no_delete_does() {
     let either =
         TxnRequest { compare, failure: vec![put("/e/b", 20)], ..txn(vec![delete("/e/a", ""), put("/e/b", 9)]) };
     let id = store.begin(&either).expect("both branches put the same key");
-    assert!(matches!(store.begin(&txn(vec![put("/e/c", 9)])), Err(QuotaDenial::Wait)), "what is on its way counts");
+    assert_matches!(store.begin(&txn(vec![put("/e/c", 9)])), Err(QuotaDenial::Wait), "what is on its way counts");
     store.ledger.done(id);
     assert_eq!(store.write(vec![put("/e/c", 9)]), None);
 }
@@ -309,13 +312,13 @@ fn the_room_that_a_delete_makes_is_used_once() {
     store.put(b"/e/a", 10);
     let (b, c) = (txn(vec![delete("/e/a", ""), put("/e/b", 10)]), txn(vec![delete("/e/a", ""), put("/e/c", 10)]));
     let first = store.begin(&b).expect("one goes, one comes");
-    assert!(matches!(store.begin(&c), Err(QuotaDenial::Wait)));
+    assert_matches!(store.begin(&c), Err(QuotaDenial::Wait));
     // Meanwhile another client deletes the object.
     store.delete(&KeyRange::Key(Bytes::from_static(b"/e/a")));
-    assert!(matches!(store.begin(&txn(vec![put("/e/x", 10)])), Err(QuotaDenial::Wait)), "the room is for the first");
+    assert_matches!(store.begin(&txn(vec![put("/e/x", 10)])), Err(QuotaDenial::Wait), "the room is for the first");
     store.carry_out(&b);
     store.ledger.done(first);
-    assert!(matches!(store.begin(&c), Err(QuotaDenial::Refused(_))));
+    assert_matches!(store.begin(&c), Err(QuotaDenial::Refused(_)));
 }
 
 #[test]
@@ -325,7 +328,7 @@ fn a_pending_update_counts_an_object_that_is_deleted_meanwhile() {
     let update = txn(vec![put("/e/a", 10)]);
     let id = store.begin(&update).expect("no growth");
     store.delete(&KeyRange::Key(Bytes::from_static(b"/e/a")));
-    assert!(matches!(store.begin(&txn(vec![put("/e/b", 10)])), Err(QuotaDenial::Wait)));
+    assert_matches!(store.begin(&txn(vec![put("/e/b", 10)])), Err(QuotaDenial::Wait));
     store.carry_out(&update);
     store.ledger.done(id);
     assert_eq!(store.used(0, "/e/").objects, 1);

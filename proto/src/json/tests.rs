@@ -1,3 +1,5 @@
+use std::assert_matches;
+
 use proptest::prelude::*;
 use prost::Message as _;
 
@@ -86,7 +88,7 @@ fn takes_and_refuses_what_etcd_takes_and_refuses() {
 fn refuses_a_string_with_more_than_one_number() {
     for number in ["7,8", "7 8", "7]", "7:"] {
         let error = understood("/v3/lease/grant", format!(r#"{{"ID":"{number}"}}"#).as_bytes()).unwrap_err();
-        assert!(matches!(error, Error::Value { .. }), "{error}");
+        assert_matches!(error, Error::Value { .. }, "{error}");
     }
 }
 

@@ -159,6 +159,8 @@ struct Attributes2 {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     /// Encodes a request like etcd 3.4: with all fields, even if they are not set.
@@ -227,12 +229,12 @@ mod tests {
     fn client_writes_to_the_v2_store_are_refused_with_their_path() {
         for (method, path) in [("PUT", "/1/foo"), ("DELETE", "/1/foo"), ("SYNC", ""), ("PUT", "/0/members/x")] {
             let error = read_entry(v2_request(method, path, "")).unwrap_err();
-            assert!(matches!(error, EntryError::Store2 { .. }), "{error}");
+            assert_matches!(error, EntryError::Store2 { .. }, "{error}");
         }
         for (path, json) in [("/0/members/x/attributes", "{}"), ("/0/members/1/attributes", "[")] {
             let error = read_entry(v2_request("PUT", path, json)).unwrap_err();
-            assert!(matches!(error, EntryError::Announcement { .. }), "{error}");
+            assert_matches!(error, EntryError::Announcement { .. }, "{error}");
         }
-        assert!(matches!(read_entry(Bytes::from_static(b"\xff")), Err(EntryError::NoRequest(_))));
+        assert_matches!(read_entry(Bytes::from_static(b"\xff")), Err(EntryError::NoRequest(_)));
     }
 }

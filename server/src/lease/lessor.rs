@@ -416,6 +416,8 @@ fn from_seconds(count: i64) -> Duration {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     fn start() -> Instant {
@@ -457,7 +459,7 @@ mod tests {
         for after in 1..=5 {
             lessor.postpone_expiries(1, start + seconds(after), seconds(1));
         }
-        assert!(matches!(lessor.renew(2, start + seconds(5)), Renewal::Renewed { .. }));
+        assert_matches!(lessor.renew(2, start + seconds(5)), Renewal::Renewed { .. });
         lessor.postpone_expiries(2, start + seconds(6), seconds(1));
         assert_eq!(lessor.expired(start + seconds(7), 10), [1]);
     }

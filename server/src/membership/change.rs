@@ -113,6 +113,8 @@ pub fn decide(membership: &Membership, change: &ConfChange, max_learners: usize)
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     fn change(kind: ConfChangeType, id: u64, context: &str) -> ConfChange {
@@ -147,7 +149,7 @@ mod tests {
             r#"{"id":3,"peerURLs":["http://c:1"],"isLearner":true}"#,
         );
         assert_eq!(decided(&add), Err(Error::TooManyLearners));
-        assert!(matches!(decide(&membership(), &add, 2), Ok(MembershipChange::Put(member)) if member.is_learner));
+        assert_matches!(decide(&membership(), &add, 2), Ok(MembershipChange::Put(member)) if member.is_learner);
     }
 
     #[test]
@@ -170,9 +172,7 @@ mod tests {
         use ConfChangeType::ConfChangeAddNode as Add;
         let promote = |id: u64| change(Add, id, &format!(r#"{{"id":{id},"peerURLs":null,"isPromote":true}}"#));
         let outcome = decided(&promote(2));
-        assert!(
-            matches!(outcome, Ok(MembershipChange::Put(member)) if !member.is_learner && member.peer_urls == ["http://b:2380"])
-        );
+        assert_matches!(outcome, Ok(MembershipChange::Put(member)) if !member.is_learner && member.peer_urls == ["http://b:2380"]);
         assert_eq!(decided(&promote(1)), Err(Error::MemberNotLearner));
         assert_eq!(decided(&promote(5)), Err(Error::MemberNotFound));
     }
@@ -181,7 +181,7 @@ mod tests {
     fn members_are_updated_and_removed_by_id() {
         use ConfChangeType::{ConfChangeRemoveNode as Remove, ConfChangeUpdateNode as Update};
         let update = change(Update, 1, r#"{"id":1,"peerURLs":["http://n:2380"]}"#);
-        assert!(matches!(decided(&update), Ok(MembershipChange::Put(member)) if member.peer_urls == ["http://n:2380"]));
+        assert_matches!(decided(&update), Ok(MembershipChange::Put(member)) if member.peer_urls == ["http://n:2380"]);
         assert_eq!(decided(&change(Remove, 2, "")), Ok(MembershipChange::Remove(2)));
         assert_eq!(decided(&change(Remove, 7, "")), Err(Error::MemberNotFound));
     }

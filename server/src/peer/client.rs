@@ -375,6 +375,8 @@ pub(crate) async fn get_versions(
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use rustix::net::sockopt::tcp_user_timeout;
     use tokio::{
         io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader},
@@ -406,7 +408,7 @@ mod tests {
         let semaphore = permit.semaphore();
         let _others = semaphore.try_acquire_many(semaphore.available_permits().try_into().unwrap()).unwrap();
         let result = client.get(&url, "/leases", Duration::from_millis(100)).await;
-        assert!(matches!(result, Err(ClientError::Timeout(_))), "{result:?}");
+        assert_matches!(result, Err(ClientError::Timeout(_)));
         assert!(futures::poll!(std::pin::pin!(listener.accept())).is_pending(), "it has not connected");
     }
 

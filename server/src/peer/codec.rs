@@ -288,6 +288,8 @@ impl<B: Source> BodyReader<B> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
     use http_body_util::Full;
 
@@ -384,6 +386,6 @@ mod tests {
         >());
         let mut bytes = BodyReader::new(silent, IO_TIMEOUT);
         let error = Decoder::new(StreamKind::MsgApp, 1, 2).decode(&mut bytes).await.unwrap_err();
-        assert!(matches!(error, StreamError::Silent(_)), "{error}");
+        assert_matches!(error, StreamError::Silent(_), "{error}");
     }
 }

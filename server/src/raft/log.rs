@@ -214,6 +214,8 @@ impl Storage for Log {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     fn entry(index: u64, term: u64) -> Entry {
@@ -237,7 +239,7 @@ mod tests {
         let log = log(5, 25);
         assert_eq!(indexes(&log, 6, 8).unwrap(), [6, 7]);
         assert_eq!(indexes(&log, 26, 26).unwrap(), [0; 0]);
-        assert!(matches!(indexes(&log, 5, 8), Err(raft::Error::Store(StorageError::Compacted))));
+        assert_matches!(indexes(&log, 5, 8), Err(raft::Error::Store(StorageError::Compacted)));
         assert_eq!((log.term(5).unwrap(), log.term(19).unwrap(), log.term(20).unwrap()), (1, 2, 3));
         assert!(log.term(4).is_err() && log.term(26).is_err());
     }

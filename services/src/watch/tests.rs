@@ -1,6 +1,7 @@
 //! Tests Watch calls over a mirror, with a source that each test controls.
 
 use std::{
+    assert_matches,
     collections::VecDeque,
     sync::atomic::{AtomicU64, Ordering},
 };
@@ -401,7 +402,7 @@ async fn the_history_limiter_delays_past_events_but_not_new_ones() {
     assert_eq!(client.next().await, "nothing");
     tokio::time::sleep(Duration::from_secs(4)).await;
     assert_eq!(client.next().await, "1@11/0 a@10");
-    assert!(matches!(told.lock()[..], [0, 0, read] if read > 0), "{told:?}");
+    assert_matches!(told.lock()[..], [0, 0, read] if read > 0, "{told:?}");
 }
 
 #[tokio::test(start_paused = true)]

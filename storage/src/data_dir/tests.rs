@@ -1,4 +1,5 @@
 use std::{
+    assert_matches,
     collections::BTreeMap,
     fs::{self, File, OpenOptions},
     time::{Duration, SystemTime},
@@ -117,7 +118,7 @@ fn a_directory_of_which_one_file_is_in_use_is_refused_and_left_as_it_is() {
             other => panic!("{other:?}"),
         }
         let refused = Db::open(&db, Options::default()).unwrap_err();
-        assert!(matches!(&refused, db::Error::Locked { path: locked } if locked == path), "{refused}");
+        assert_matches!(&refused, db::Error::Locked { path: locked } if locked == path, "{refused}");
         assert!(state(dir.path()) == before, "a directory in use was changed");
         drop(held);
     }
@@ -144,7 +145,7 @@ fn an_open_log_and_db_file_keep_etcd_and_bbolt_out() {
         assert!(!lock_as_etcd(segment).1, "{} can be locked", segment.display());
     }
     assert!(File::open(dir.path().join("member/snap/db")).unwrap().try_lock().is_err());
-    assert!(matches!(lock(&dir), Err(LockError::Locked { .. })));
+    assert_matches!(lock(&dir), Err(LockError::Locked { .. }));
 }
 
 #[test]
@@ -152,6 +153,6 @@ fn a_db_file_outside_of_a_data_directory_is_locked_alone() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("copy.db");
     let first = Db::open(&path, Options::default()).unwrap();
-    assert!(matches!(Db::open(&path, Options::default()), Err(db::Error::Locked { .. })));
+    assert_matches!(Db::open(&path, Options::default()), Err(db::Error::Locked { .. }));
     drop(first);
 }

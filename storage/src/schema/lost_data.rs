@@ -58,6 +58,8 @@ pub fn check_last_written(txn: &ReadTxn) -> Result<(), Error> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
     use crate::{
         db::WriteTxn,
@@ -85,10 +87,10 @@ mod tests {
                 keys[keys.len() - count..].iter().for_each(|key| _ = bucket.delete(key).unwrap());
             })
         };
-        assert!(matches!(without(1), Err(Error::Lost { written: 6, last: 6 })));
-        assert!(matches!(without(2), Err(Error::Lost { written: 6, last: 5 })));
-        assert!(matches!(without(3), Err(Error::Lost { written: 6, last: 0 })));
-        assert!(matches!(change(&|txn| assert!(txn.delete_bucket(KEY).unwrap())), Err(Error::Lost { .. })));
+        assert_matches!(without(1), Err(Error::Lost { written: 6, last: 6 }));
+        assert_matches!(without(2), Err(Error::Lost { written: 6, last: 5 }));
+        assert_matches!(without(3), Err(Error::Lost { written: 6, last: 0 }));
+        assert_matches!(change(&|txn| assert!(txn.delete_bucket(KEY).unwrap())), Err(Error::Lost { .. }));
         // A revision that a compaction removed, or a later one in the file, is no reason for an error.
         assert!(change(&|txn| scheduled_compaction(6).put(txn).unwrap()).is_ok());
         let later = RevisionKey::new(7, 0, false);

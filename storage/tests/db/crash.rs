@@ -4,9 +4,9 @@
 //! that can be opened again has exactly the last committed state. If a commit was interrupted, the file may have the
 //! state of that commit instead.
 
-use std::io::ErrorKind;
 use std::path::Path;
 use std::sync::Arc;
+use std::{assert_matches, io::ErrorKind};
 
 use forebay_storage::db::{Db, Error, Options};
 use forebay_storage::disk::{Disk as _, sim::SimDisk};
@@ -120,12 +120,12 @@ fn k16_a_failed_write_or_fsync_ends_writing_but_not_reading() {
     for call in 0..4 {
         let (disk, db) = prepared();
         disk.fail_after(call, ErrorKind::Other);
-        assert!(matches!(put(&db, b"second"), Err(Error::Io { .. })), "call {call}");
+        assert_matches!(put(&db, b"second"), Err(Error::Io { .. }), "call {call}");
         assert!(disk.has_failed());
         for _ in 0..2 {
-            assert!(matches!(put(&db, b"third"), Err(Error::Poisoned { .. })));
+            assert_matches!(put(&db, b"third"), Err(Error::Poisoned { .. }));
         }
-        assert!(matches!(db.defragment(), Err(Error::Poisoned { .. })));
+        assert_matches!(db.defragment(), Err(Error::Poisoned { .. }));
         let txn = db.begin_read();
         let bucket = txn.bucket(b"key").unwrap().unwrap();
         assert!(bucket.get(b"first").unwrap().is_some());
@@ -143,7 +143,7 @@ fn k16_a_cached_meta_page_of_a_failed_fsync_is_not_trusted_after_a_restart() {
     put(&db, b"second").unwrap();
     // The four calls: write data pages, fsync, write the meta page, fsync.
     disk.fail_after(3, ErrorKind::Other);
-    assert!(matches!(put(&db, b"third"), Err(Error::Io { .. })));
+    assert_matches!(put(&db, b"third"), Err(Error::Io { .. }));
     drop(db);
     let disk = disk.killed();
     let db = open(&disk).unwrap();
@@ -196,13 +196,13 @@ fn k14_a_file_that_cannot_grow_undoes_the_commit_and_goes_on() {
     drop(db);
     let db = Db::open(PATH, Options { disk: Arc::new(disk), ..Options::default() }).unwrap();
     let error = fill(&db, 3 << 20).unwrap_err();
-    assert!(matches!(error, Error::NoSpace { .. }), "{error}");
+    assert_matches!(error, Error::NoSpace { .. }, "{error}");
     assert_eq!(db.size(), used);
     // A transaction that wrote pages before its commit fails at that write, and cannot be committed afterwards.
     let mut txn = db.begin_write().unwrap();
     let failed = (0..40).find_map(|_| txn.bucket(b"key").unwrap().put(b"large", &vec![1; 1 << 20]).err());
-    assert!(matches!(failed, Some(Error::NoSpace { .. })), "{failed:?}");
-    assert!(matches!(txn.commit(), Err(Error::Broken { .. })));
+    assert_matches!(failed, Some(Error::NoSpace { .. }));
+    assert_matches!(txn.commit(), Err(Error::Broken { .. }));
     // Deletes still fit, and the space that they free can be used.
     let mut txn = db.begin_write().unwrap();
     txn.bucket(b"key").unwrap().delete(b"large").unwrap();

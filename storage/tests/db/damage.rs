@@ -1,9 +1,9 @@
 //! Damaged files. Every change to a file leads to an error or is harmless, and never to a panic, a hang or a large
 //! allocation.
 
-use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
+use std::{assert_matches, collections::BTreeMap};
 
 use forebay_storage::db::{Db, Error, Leaf, Options};
 use forebay_storage::disk::{
@@ -115,7 +115,7 @@ fn a_file_cut_anywhere_is_refused() {
         assert!(length == 0 || result.is_err(), "cut to {length} of {} bytes", sample.len());
     }
     let error = open(sample[..sample.len() - 1].to_vec()).unwrap_err();
-    assert!(matches!(error, Error::Truncated { .. }), "{error}");
+    assert_matches!(error, Error::Truncated { .. }, "{error}");
 }
 
 #[test]
@@ -129,7 +129,7 @@ fn k12_one_lost_meta_page_is_survived_and_two_are_refused() {
         assert_eq!(open(bytes.clone()).unwrap().txid(), if lost == 0 { txid - 1 } else { txid });
         bytes[(1 - lost) * PAGE + 70] ^= 1;
         let error = open(bytes).unwrap_err();
-        assert!(matches!(error, Error::NoMeta { .. }), "{error}");
+        assert_matches!(error, Error::NoMeta { .. }, "{error}");
     }
 }
 
@@ -294,7 +294,7 @@ fn k13_a_file_that_seems_empty_is_not_recreated() {
         disk.misread_at("db", read, Corruption::Short(0));
         let holds = reopen(&disk, &mut |_| {}).map(|db| content(&db.begin_read()).len());
         assert!(!disk.misread_never(), "read {read}");
-        assert!(matches!(holds, Err(_) | Ok(3)), "read {read}: {holds:?}");
+        assert_matches!(holds, Err(_) | Ok(3), "read {read}: {holds:?}");
         assert!(disk.contents(Path::new("/d/db")).unwrap() == sample(), "read {read}: it is as it was");
     }
 }

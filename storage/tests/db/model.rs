@@ -1,11 +1,14 @@
 //! Compares random transactions with ordered maps, while readers stay open and files are reopened, copied and
 //! defragmented.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read as _;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
+use std::{
+    assert_matches,
+    collections::{BTreeMap, BTreeSet},
+};
 
 use forebay_storage::db::{APPEND_FILL, Db, Error, Options, ReadTxn, WriteTxn};
 use rand::rngs::StdRng;
@@ -395,7 +398,7 @@ fn a_cancelled_defragmentation_changes_nothing() {
     let (asked, before) = (std::cell::Cell::new(0), db.size());
     let wanted_once = || asked.replace(asked.get() + 1) == 0;
     let given_up = db.defragment_while(&wanted_once).unwrap_err();
-    assert!(matches!(given_up, Error::GivenUp { .. }), "{given_up}");
+    assert_matches!(given_up, Error::GivenUp { .. }, "{given_up}");
     assert_eq!((asked.get(), db.size(), std::fs::read_dir(directory.path()).unwrap().count()), (2, before, 1));
     put(40..41);
     db.defragment().unwrap();

@@ -1,4 +1,4 @@
-use std::time::Duration;
+use std::{assert_matches, time::Duration};
 
 use ::http::HeaderName;
 use futures::{SinkExt as _, StreamExt as _};
@@ -68,7 +68,7 @@ async fn a_watch_takes_values_and_answers_lines() {
     assert_eq!(text(&mut socket).await, r#"{"result":{"watch_id":"-1"}}"#);
     socket.send(Message::text(r#"{"cancel_request":{}}"#)).await.unwrap();
     assert_eq!(text(&mut socket).await, r#"{"error":{"code":10,"message":"cancelled"}}"#);
-    assert!(matches!(socket.next().await, Some(Ok(Message::Close(_))) | None));
+    assert_matches!(socket.next().await, Some(Ok(Message::Close(_))) | None);
 }
 
 #[tokio::test]
@@ -76,7 +76,7 @@ async fn a_close_frame_of_the_client_is_answered() {
     let (front, _) = front();
     let (mut socket, _) = open(&front, "/v3/watch", &[]).await.unwrap();
     socket.close(None).await.unwrap();
-    assert!(matches!(socket.next().await, Some(Ok(Message::Close(_)))));
+    assert_matches!(socket.next().await, Some(Ok(Message::Close(_))));
 }
 
 #[tokio::test(start_paused = true)]
@@ -86,7 +86,7 @@ async fn a_close_is_noticed_while_the_call_reads_no_values() {
         socket.send(Message::text(r#"{"create_request":{}}"#)).await.unwrap();
     }
     socket.close(None).await.unwrap();
-    assert!(matches!(timeout(Duration::from_secs(2), socket.next()).await, Ok(Some(Ok(Message::Close(_))))));
+    assert_matches!(timeout(Duration::from_secs(2), socket.next()).await, Ok(Some(Ok(Message::Close(_)))));
 }
 
 #[tokio::test(start_paused = true)]
@@ -243,7 +243,7 @@ async fn an_invalid_handshake_is_refused() {
 async fn websockets_are_limited_and_a_closed_one_makes_room() {
     let (front, _) = front_with(HttpOptions { max_websockets: 1, ..HttpOptions::default() }, FakeProbes::default());
     let (mut first, _) = open(&front, "/v3/watch", &[]).await.unwrap();
-    assert!(matches!(open(&front, "/v3/watch", &[]).await, Err(Error::Http(response)) if response.status() == 503));
+    assert_matches!(open(&front, "/v3/watch", &[]).await, Err(Error::Http(response)) if response.status() == 503);
     first.close(None).await.unwrap();
     while first.next().await.is_some() {}
     let mut second = open(&front, "/v3/watch", &[]).await;
@@ -259,7 +259,7 @@ async fn a_message_beyond_the_limit_ends_the_websocket() {
         front_with(HttpOptions { max_message_bytes: 1000, ..HttpOptions::default() }, FakeProbes::default());
     let (mut socket, _) = open(&front, "/v3/watch", &[]).await.unwrap();
     socket.send(Message::text("[".repeat(4001))).await.unwrap();
-    assert!(matches!(socket.next().await, Some(Ok(Message::Close(Some(_))))));
+    assert_matches!(socket.next().await, Some(Ok(Message::Close(Some(_)))));
 
     // This one does not fit into the connection's buffer, so the client is still sending when it is refused.
     let (mut socket, _) = open(&front, "/v3/watch", &[]).await.unwrap();
@@ -274,5 +274,5 @@ async fn a_page_of_a_refused_origin_gets_no_websocket() {
     let origins = Origins::Listed(Vec::new());
     let (front, _) = front_with(HttpOptions { origins, ..HttpOptions::default() }, FakeProbes::default());
     let refused = open(&front, "/v3/watch", &[("origin", "http://evil.example")]).await;
-    assert!(matches!(refused, Err(Error::Http(response)) if response.status() == 403));
+    assert_matches!(refused, Err(Error::Http(response)) if response.status() == 403);
 }

@@ -108,11 +108,13 @@ pub(super) fn is_limited(status: &Status) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
     fn a_compaction_is_recognized_without_its_code() {
-        assert!(matches!(Status::unknown(Error::Compacted.message()).into(), FeedError::Compacted));
+        assert_matches!(Status::unknown(Error::Compacted.message()).into(), FeedError::Compacted);
     }
 
     #[test]

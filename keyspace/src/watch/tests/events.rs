@@ -1,5 +1,7 @@
 //! The content of events, and how they are grouped into responses.
 
+use std::assert_matches;
+
 use forebay_proto::etcdserverpb::watch_create_request::FilterType;
 
 use super::*;
@@ -345,7 +347,7 @@ fn fragments_get_smaller_until_they_fit_into_memory() {
     assert_eq!(shown(true, 500_000), ["0@2 a=200000B@2 b=200000B@2"]);
     assert_eq!(shown(true, 300_000), ["0@2 fragment a=200000B@2", "0@2 b=200000B@2"]);
     for ended in [shown(false, 300_000), shown(true, 100_000)] {
-        assert!(matches!(&ended[..], [only] if only.starts_with("0@2 canceled")), "{ended:?}");
+        assert_matches!(&ended[..], [only] if only.starts_with("0@2 canceled"), "{ended:?}");
     }
 }
 

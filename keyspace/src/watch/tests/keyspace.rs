@@ -1,5 +1,7 @@
 //! The hub with the real keyspace: watches resume after a compaction, a restart and a snapshot.
 
+use std::assert_matches;
+
 use forebay_proto::KeyRange;
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 
@@ -24,7 +26,7 @@ pub(super) fn write(keyspace: &mut Keyspace, hub: Option<&Hub>, ops: &[Op]) {
 pub(super) fn compact(keyspace: &mut Keyspace, revision: i64) {
     drop(keyspace.compact(revision).unwrap());
     keyspace.publish();
-    assert!(matches!(keyspace.compact_step(1000), CompactStep::Finished(..)));
+    assert_matches!(keyspace.compact_step(1000), CompactStep::Finished(..));
 }
 
 /// A restored keyspace with the history a=1, b=1, -a, b=2, compacted at the deletion.

@@ -1,3 +1,5 @@
+use std::assert_matches;
+
 use forebay_proto::{KeyRange, authpb::permission::Type};
 
 use super::*;
@@ -304,5 +306,5 @@ fn a_batch_of_grants_writes_the_role_once() {
     let is_role = |op: &&BackendOp| matches!(op, BackendOp::Put(value) if value.bucket == schema::AUTH_ROLES);
     let written: Vec<_> = fixture.ops.iter().filter(is_role).collect();
     let latest = schema::role(fixture.store.role("big").unwrap());
-    assert!(matches!(written[..], [BackendOp::Put(value)] if *value == latest), "{written:?}");
+    assert_matches!(written[..], [BackendOp::Put(value)] if *value == latest, "{written:?}");
 }

@@ -143,6 +143,8 @@ impl SimpleTokens {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     const TTL: Duration = Duration::from_secs(300);
@@ -168,7 +170,7 @@ mod tests {
         tokens.assign("alice", "abc", 7, now);
         tokens.assign("alice", "abd", 8, now);
         let found = [tokens.find("abc.7", now), tokens.find("abd.8", now)];
-        assert!(matches!(&found, [TokenLookup::User(a), TokenLookup::User(b)] if Arc::ptr_eq(a, b)), "{found:?}");
+        assert_matches!(&found, [TokenLookup::User(a), TokenLookup::User(b)] if Arc::ptr_eq(a, b));
     }
 
     #[test]

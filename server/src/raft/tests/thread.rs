@@ -1,7 +1,7 @@
 //! Tests of the whole raft thread, on a simulated disk.
 
 use std::{
-    io,
+    assert_matches, io,
     path::Path,
     sync::{
         Arc, Condvar, Mutex,
@@ -504,7 +504,7 @@ async fn a_failing_disk_stops_the_member_without_acknowledging() {
         assert_eq!(handle.propose(Proposal { id: 31, data: Bytes::new(), term: None }), Err(QueueError::Stopped));
         let applied = fixture.seen.values();
         let Err(error) = fixture.thread.join() else { panic!("not stopped") };
-        assert!(matches!(error, RaftError::Wal(_)), "{error}");
+        assert_matches!(error, RaftError::Wal(_), "{error}");
         // All applied entries are in the log after a restart.
         let fixture = start(&fixture.disk.crash(|| false), config(), AppliedPosition::default());
         fixture.wait_for_values(applied.len());
@@ -679,7 +679,7 @@ fn a_change_that_is_not_accepted_changes_nothing_and_removal_ends_the_member() {
     fixture.seen.wait("no learner", |state| state.conf_state.as_ref().unwrap().learners.is_empty());
     propose(ConfChangeType::ConfChangeRemoveNode, 7);
     let Err(error) = fixture.thread.join() else { panic!("not stopped") };
-    assert!(matches!(error, RaftError::Removed | RaftError::Invariant(_)), "{error}");
+    assert_matches!(error, RaftError::Removed | RaftError::Invariant(_), "{error}");
 }
 
 #[test]

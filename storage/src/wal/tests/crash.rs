@@ -1,5 +1,7 @@
 //! Power cuts and failing calls. Acknowledged entries must be there; all others are complete or missing.
 
+use std::assert_matches;
+
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 
 use super::*;
@@ -80,11 +82,11 @@ fn k15_a_failing_call_is_final_and_loses_nothing_acknowledged() {
                 }
                 continue;
             };
-            assert!(matches!(error, WalError::Io { .. }), "{error}");
+            assert_matches!(error, WalError::Io { .. }, "{error}");
             // The fault is over, but the log must stay poisoned, because earlier bytes may be lost.
             let poisoned = wal.append(None, &[entry(acknowledged + 1, 1, b"")], true);
-            assert!(matches!(poisoned, Err(WalError::Poisoned { .. })));
-            assert!(matches!(wal.save_snapshot(&snapshot(0, 0)), Err(WalError::Poisoned { .. })));
+            assert_matches!(poisoned, Err(WalError::Poisoned { .. }));
+            assert_matches!(wal.save_snapshot(&snapshot(0, 0)), Err(WalError::Poisoned { .. }));
             drop(wal);
             for disk in [disk.crash(|| rng.random_bool(0.5)), disk] {
                 let (_wal, recovered) = open(&disk, dir, SMALL).unwrap_or_else(|error| panic!("call {after}: {error}"));

@@ -1,5 +1,7 @@
 //! Torn tails are cut off, damage is refused, and no input makes the reader panic.
 
+use std::assert_matches;
+
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 
 use super::*;
@@ -75,7 +77,7 @@ fn k10_a_sector_that_never_arrived_ends_the_log_there() {
                 assert!(recovered.entries == whole.entries[..n], "sector {sector}");
             }
             // The damage may also be reported. It must never lead to wrong entries.
-            Err(error) => assert!(matches!(error, WalError::Corrupt { .. }), "{error}"),
+            Err(error) => assert_matches!(error, WalError::Corrupt { .. }, "{error}"),
         }
     }
 }
@@ -108,7 +110,7 @@ fn k11_damage_in_any_but_the_last_segment_is_never_cut_off() {
     let bytes = disk.contents(&path).unwrap();
     for cut in [1, 7, 100, 300] {
         let error = reopen(&disk, dir, &path, bytes[..bytes.len() - cut].to_vec()).unwrap_err();
-        assert!(matches!(error, WalError::Corrupt { .. }), "{error}");
+        assert_matches!(error, WalError::Corrupt { .. }, "{error}");
     }
 }
 
@@ -118,7 +120,7 @@ fn a_log_that_lost_committed_entries_is_refused() {
     let mut wal = create(&disk, dir, SMALL);
     wal.append(Some(&state(1, 9)), &[entry(1, 1, b"x")], true).unwrap();
     drop(wal);
-    assert!(matches!(open(&disk, dir, SMALL), Err(WalError::CommitBeyondLog { commit: 9, last: 1, .. })));
+    assert_matches!(open(&disk, dir, SMALL), Err(WalError::CommitBeyondLog { commit: 9, last: 1, .. }));
 }
 
 #[test]
@@ -163,7 +165,7 @@ fn k10_appends_that_arrived_in_another_order_end_the_log_or_are_refused() {
                 let n = recovered.entries.len();
                 assert!(n < whole.entries.len() && recovered.entries == whole.entries[..n], "{what}");
             }
-            Err(error) => assert!(matches!(error, WalError::Corrupt { .. }), "{what}: {error}"),
+            Err(error) => assert_matches!(error, WalError::Corrupt { .. }, "{what}: {error}"),
         }
     }
 }
@@ -247,7 +249,7 @@ fn k12_a_huge_length_is_refused_without_allocating_it() {
     let (disk, dir, path, mut bytes, ends) = sample();
     for field in [u64::MAX >> 8 & !7, 1 << 55, 0x87 << 56 | 0x00ff_ffff_ffff_fff9] {
         bytes[ends[2]..ends[2] + 8].copy_from_slice(&field.to_le_bytes());
-        assert!(matches!(reopen(&disk, dir, &path, bytes.clone()), Err(WalError::Corrupt { .. })));
+        assert_matches!(reopen(&disk, dir, &path, bytes.clone()), Err(WalError::Corrupt { .. }));
     }
 }
 
@@ -295,7 +297,7 @@ fn a_log_that_is_refused_is_left_as_it_was() {
     assert!(bytes.len() > *ends.last().unwrap() + 8);
     disk.put(&path, bytes.clone());
     let error = Wal::open(&locked(disk.clone(), dir).unwrap(), SMALL, Some(snapshot(5, 1)), None).unwrap_err();
-    assert!(matches!(error, WalError::Snapshot { index: 5, .. }), "{error}");
+    assert_matches!(error, WalError::Snapshot { index: 5, .. }, "{error}");
     assert_eq!(disk.contents(&path).unwrap(), bytes);
 }
 

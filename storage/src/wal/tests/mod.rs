@@ -2,7 +2,7 @@ mod crash;
 mod damage;
 pub(crate) mod peers;
 
-use std::{path::Path, sync::Arc};
+use std::{assert_matches, path::Path, sync::Arc};
 
 use bytes::Bytes;
 use forebay_proto::{
@@ -192,7 +192,7 @@ fn a_given_snapshot_must_be_in_the_log() {
     assert_eq!((recovered.snapshot.index(), indexes(&recovered)), (2, vec![3, 4]));
     drop(wal);
     for missing in [snapshot(2, 9), snapshot(4, 1)] {
-        assert!(matches!(at(missing), Err(WalError::Snapshot { .. })));
+        assert_matches!(at(missing), Err(WalError::Snapshot { .. }));
     }
 }
 
@@ -295,7 +295,7 @@ fn a_second_opener_is_refused() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("wal");
     let wal = Wal::create(&locked(OsDisk, &path).unwrap(), SMALL, Bytes::new()).unwrap();
-    assert!(matches!(locked(OsDisk, &path), Err(WalError::Locked { .. })));
+    assert_matches!(locked(OsDisk, &path), Err(WalError::Locked { .. }));
     drop(wal);
     reopen(&path, SMALL);
 }
@@ -317,7 +317,7 @@ fn a_log_is_not_created_over_another() {
     let (disk, dir) = simulated();
     drop(create(&disk, dir, SMALL));
     let again = Wal::create(&locked(disk, dir).unwrap(), SMALL, Bytes::new());
-    assert!(matches!(again, Err(WalError::Exists { .. })));
+    assert_matches!(again, Err(WalError::Exists { .. }));
 }
 
 #[test]
@@ -330,11 +330,11 @@ fn a_missing_segment_is_refused() {
     drop(wal);
     let names = disk.list(dir).unwrap();
     disk.remove(&dir.join(&names[2])).unwrap();
-    assert!(matches!(open(&disk, dir, SMALL), Err(WalError::Segments { .. })));
+    assert_matches!(open(&disk, dir, SMALL), Err(WalError::Segments { .. }));
     // A log exists, so no new one may be created in its place.
     assert!(exists(&disk, dir).unwrap());
     let again = Wal::create(&locked(disk, dir).unwrap(), SMALL, Bytes::new());
-    assert!(matches!(again, Err(WalError::Exists { .. })));
+    assert_matches!(again, Err(WalError::Exists { .. }));
 }
 
 #[test]

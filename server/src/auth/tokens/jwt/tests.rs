@@ -1,3 +1,5 @@
+use std::assert_matches;
+
 use aws_lc_rs::{encoding::AsDer as _, rsa::KeySize};
 use tempfile::TempDir;
 
@@ -103,7 +105,7 @@ fn the_public_key_may_stand_in_a_certificate() {
         let reader = open(method, certificate.clone(), None).unwrap();
         let token = both.issue("alice", 7, now).unwrap();
         assert_eq!(reader.read(&token, now), Some(Caller::new("alice", 7)), "{method}");
-        assert!(matches!(open(other_method, certificate, None), Err(JwtError::Key { .. })), "{method}");
+        assert_matches!(open(other_method, certificate, None), Err(JwtError::Key { .. }), "{method}");
     }
 }
 
@@ -177,13 +179,13 @@ fn keys_that_cannot_be_used_are_named() {
     let (other, _) = new_pair("ES256");
     let other = files.write("other", &other);
     let missing = Some(files.0.path().join("missing"));
-    assert!(matches!(open("ES255", None, ec.clone()), Err(JwtError::Method(_))));
-    assert!(matches!(open("ES256", None, None), Err(JwtError::NoKey(_))));
-    assert!(matches!(open("HS256", public.clone(), None), Err(JwtError::NoKey(_))));
-    assert!(matches!(open("HS256", None, files.write("empty", "")), Err(JwtError::NoKey(_))));
-    assert!(matches!(open("ES256", None, missing), Err(JwtError::Read { .. })));
-    assert!(matches!(open("ES384", None, ec.clone()), Err(JwtError::Key { .. })));
-    assert!(matches!(open("RS256", None, ec.clone()), Err(JwtError::Key { .. })));
-    assert!(matches!(open("ES256", ec, None), Err(JwtError::Key { .. })));
-    assert!(matches!(open("ES256", public, other), Err(JwtError::Mismatch)));
+    assert_matches!(open("ES255", None, ec.clone()), Err(JwtError::Method(_)));
+    assert_matches!(open("ES256", None, None), Err(JwtError::NoKey(_)));
+    assert_matches!(open("HS256", public.clone(), None), Err(JwtError::NoKey(_)));
+    assert_matches!(open("HS256", None, files.write("empty", "")), Err(JwtError::NoKey(_)));
+    assert_matches!(open("ES256", None, missing), Err(JwtError::Read { .. }));
+    assert_matches!(open("ES384", None, ec.clone()), Err(JwtError::Key { .. }));
+    assert_matches!(open("RS256", None, ec.clone()), Err(JwtError::Key { .. }));
+    assert_matches!(open("ES256", ec, None), Err(JwtError::Key { .. }));
+    assert_matches!(open("ES256", public, other), Err(JwtError::Mismatch));
 }
