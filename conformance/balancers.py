@@ -11,8 +11,6 @@ until a few seconds after it serves again.
 The peers come from install-peers.sh. Standard library only.
 """
 
-from __future__ import annotations
-
 import argparse
 import collections
 import itertools

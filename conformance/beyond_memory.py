@@ -8,8 +8,6 @@ process's resident memory, so no moment is missed. At the end, all members must 
 Standard library only.
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import json

@@ -4,8 +4,6 @@
 install-peers.sh installs h2spec. Standard library only.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import os

@@ -7,8 +7,6 @@ quiet machine. The script fails if a reply takes a second, or if the gateway nee
 Standard library only.
 """
 
-from __future__ import annotations
-
 import argparse
 import heapq
 import os

@@ -8,8 +8,6 @@ and Unix sockets.
 install-peers.sh installs the clients. `cargo test --no-run` builds the tonic client. Standard library only.
 """
 
-from __future__ import annotations
-
 import argparse
 import concurrent.futures
 import os

@@ -7,8 +7,6 @@ restarted itself. It must never hold all keys twice.
 Standard library only.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import re

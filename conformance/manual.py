@@ -5,8 +5,6 @@ The script runs in a network namespace of its own, whose loopback has the addres
 root. Only the length of benchmarks is changed. Standard library only.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

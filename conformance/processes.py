@@ -1,7 +1,5 @@
 """Starts etcd, balancers and gateways for the scripts beside this file. Standard library only."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

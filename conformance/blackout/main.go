@@ -168,13 +168,11 @@ func run(through bool) error {
 		}
 		defer c.etcd.Close()
 		all[n] = c
-		running.Add(1)
 		// Spread the clients' requests over each second.
-		go func() {
-			defer running.Done()
+		running.Go(func() {
 			time.Sleep(time.Duration(n) * pause / time.Duration(len(all)))
 			c.run(ctx, &backAt)
-		}()
+		})
 	}
 	time.Sleep(*around)
 	before := count(all)

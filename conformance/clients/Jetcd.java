@@ -84,7 +84,7 @@ public final class Jetcd {
     return String.valueOf(events.poll(30, TimeUnit.SECONDS));
   }
 
-  public static void main(String[] arguments) throws Exception {
+  static void main(String[] arguments) throws Exception {
     long began = System.nanoTime();
     Client client = connect(arguments);
     KV kv = client.getKVClient();
@@ -93,8 +93,8 @@ public final class Jetcd {
 
     get(kv.put(key("a"), bytes("1")));
     get(kv.put(key("a"), bytes("2")));
-    KeyValue found = get(kv.get(key("a"))).getKvs().get(0);
-    System.out.println("get: " + found.getValue() + " in version " + found.getVersion());
+    KeyValue found = get(kv.get(key("a"))).getKvs().getFirst();
+    IO.println("get: " + found.getValue() + " in version " + found.getVersion());
 
     for (int n = 0; n < KEYS; n++) {
       get(kv.put(key(String.format("list/%03d", n)), bytes("x".repeat(1000))));
@@ -107,10 +107,10 @@ public final class Jetcd {
       GetResponse response = get(kv.get(from, page.build()));
       more = response.isMore();
       keys += response.getKvs().size();
-      from = response.getKvs().get(response.getKvs().size() - 1).getKey().concat(bytes("\0"));
+      from = response.getKvs().getLast().getKey().concat(bytes("\0"));
       page.withRevision(response.getHeader().getRevision());
     }
-    System.out.println("list: " + keys + " keys in " + pages + " pages");
+    IO.println("list: " + keys + " keys in " + pages + " pages");
 
     List<String> outcomes = new ArrayList<>();
     for (int n = 0; n < 2; n++) {
@@ -120,26 +120,26 @@ public final class Jetcd {
       TxnResponse response = get(kv.txn().If(isNew).Then(put).Else(read).commit());
       outcomes.add(String.valueOf(response.isSucceeded()));
     }
-    System.out.println("txn: " + String.join(", ", outcomes));
+    IO.println("txn: " + String.join(", ", outcomes));
 
     long lease = get(leases.grant(6)).getID();
     get(kv.put(key("leased"), bytes("1"), PutOption.builder().withLeaseId(lease).build()));
     CountDownLatch renewals = new CountDownLatch(3);
     CloseableClient renewing =
-        leases.keepAlive(lease, Observers.observer((LeaseKeepAliveResponse response) -> renewals.countDown()));
+        leases.keepAlive(lease, Observers.observer((LeaseKeepAliveResponse _) -> renewals.countDown()));
     if (!renewals.await(30, TimeUnit.SECONDS)) {
       throw new TimeoutException("the lease is not renewed");
     }
     renewing.close();
     long kept = get(kv.get(key("leased"))).getCount();
     get(leases.revoke(lease));
-    System.out.println("lease: " + kept + " key, then " + get(kv.get(key("leased"))).getCount());
+    IO.println("lease: " + kept + " key, then " + get(kv.get(key("leased"))).getCount());
 
     BlockingQueue<String> events = watch(client, "watch");
     get(kv.put(key("watch"), bytes("1")));
     get(kv.put(key("watch"), bytes("2")));
     get(kv.delete(key("watch")));
-    System.out.println("watch: " + next(events) + ", " + next(events) + ", " + next(events));
+    IO.println("watch: " + next(events) + ", " + next(events) + ", " + next(events));
 
     Lock lock = client.getLockClient();
     LockResponse held = get(lock.lock(key("lock"), get(leases.grant(60)).getID()));
@@ -147,17 +147,17 @@ public final class Jetcd {
     boolean waits = false;
     try {
       waiting.get(300, TimeUnit.MILLISECONDS);
-    } catch (TimeoutException timeout) {
+    } catch (TimeoutException _) {
       waits = true;
     }
-    System.out.println("lock: the second client waits: " + waits);
+    IO.println("lock: the second client waits: " + waits);
     get(lock.unlock(held.getKey()));
     get(lock.unlock(get(waiting).getKey()));
 
     long left = Long.parseLong(arguments[1]) * 1000 - (System.nanoTime() - began) / 1_000_000;
     Thread.sleep(Math.max(0, left));
     get(kv.put(key("quiet"), bytes("1")));
-    System.out.println("idle: " + next(quiet).replace("PUT ", ""));
+    IO.println("idle: " + next(quiet).replace("PUT ", ""));
     System.exit(0);
   }
 }

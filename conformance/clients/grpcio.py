@@ -3,8 +3,6 @@
 Usage: grpcio.py ENDPOINT SECONDS [CERTIFICATE]. It keeps a connection idle for SECONDS.
 """
 
-from __future__ import annotations
-
 import os
 import queue
 import sys

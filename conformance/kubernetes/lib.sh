@@ -39,7 +39,7 @@ start() { # name command...
 
 serves() { # url name
   for _ in $(seq 300); do
-    curl -sf --max-time 2 "$1/health" 2>/dev/null | grep -q true && return
+    [[ $(curl -sf --max-time 2 "$1/health" 2>/dev/null) == *true* ]] && return
     kill -0 "${started[-1]}" 2>/dev/null || break
     sleep 0.2
   done

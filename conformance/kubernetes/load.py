@@ -4,8 +4,6 @@ Clients of the API server write all kinds of objects, while a backup job lists e
 again. Prints which requests of which clients were refused. Standard library only.
 """
 
-from __future__ import annotations
-
 import base64
 import http.client
 import json
@@ -47,7 +45,7 @@ class Client:
             self.connection.request(method, path, text, {"Content-Type": "application/json"})
             answer = self.connection.getresponse()
             data = answer.read()
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             self.connection.close()
             self.connection = self.connect()
             raise

@@ -15,7 +15,7 @@ pub enum Release {
     V3_4,
     /// 3.5.1, from PyPI.
     V3_5,
-    /// 3.5.33, the last of its series, from the Go modules.
+    /// 3.5.33, from the Go modules.
     V3_5_33,
     /// 3.6.14, from the Go modules.
     V3_6_14,
