@@ -2,6 +2,8 @@
 
 use std::fmt::Write as _;
 
+use unicode_properties::{GeneralCategoryGroup, UnicodeGeneralCategory};
+
 /// Quotes a string like Go's `%q`: on one line, with invalid UTF-8 escaped as `\x`.
 #[must_use]
 pub fn quote(bytes: &[u8]) -> String {
@@ -33,14 +35,10 @@ pub fn quote(bytes: &[u8]) -> String {
     out
 }
 
-/// Returns true if the character is printable. Go and Rust agree on this, except for characters that only one of them
-/// knows because it uses a newer version of Unicode.
+/// Returns true if Go's `strconv.IsPrint` does, except for characters that are newer than Go's version of Unicode.
 fn is_printable(c: char) -> bool {
-    // Put another character first, because Rust escapes combining characters only at the start of a string.
-    let mut text = [b'a'; 5];
-    let len = 1 + c.encode_utf8(&mut text[1..]).len();
-    let text = std::str::from_utf8(&text[..len]).expect("invariant: an encoded char is UTF-8");
-    c == '\'' || text.escape_debug().nth(1) == Some(c)
+    use GeneralCategoryGroup::{Other, Separator};
+    matches!(c, ' '..='~') || !matches!(c.general_category_group(), Other | Separator)
 }
 
 fn hex(out: &mut String, byte: u8) {
@@ -73,6 +71,7 @@ mod tests {
                 "\u{f50e}\u{feff}\u{10ffff}e\u{301}\u{1f600}".as_bytes(),
                 "\"\\uf50e\\ufeff\\U0010ffffe\u{301}\u{1f600}\"",
             ),
+            ("हिन्दी ❤\u{fe0f}\u{200d}".as_bytes(), "\"हिन्दी ❤\u{fe0f}\\u200d\""),
             (b"", "\"\""),
         ] {
             assert_eq!(quote(bytes), quoted);
