@@ -49,7 +49,9 @@ serves() { # url name
 # Users in the group system:masters may do everything, so no authorization service is needed.
 credentials() {
   cd "$work"
-  openssl req -x509 -newkey rsa:2048 -nodes -days 2 -subj /CN=test-ca -keyout ca.key -out ca.pem 2>/dev/null
+  # Python refuses a CA without a key usage.
+  openssl req -x509 -newkey rsa:2048 -nodes -days 2 -subj /CN=test-ca -addext keyUsage=critical,keyCertSign \
+    -keyout ca.key -out ca.pem 2>/dev/null
   openssl req -newkey rsa:2048 -nodes -subj /O=system:masters/CN=admin -keyout admin.key -out admin.csr 2>/dev/null
   openssl x509 -req -in admin.csr -CA ca.pem -CAkey ca.key -CAcreateserial -days 2 -out admin.pem 2>/dev/null
   # The API server requires the address of another API server. Nothing listens there, and the tests never need it.
