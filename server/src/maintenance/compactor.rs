@@ -391,6 +391,37 @@ mod tests {
     }
 
     #[test]
+    fn a_waiting_write_gets_the_keyspace_before_the_next_step() {
+        let dir = tempfile::tempdir().unwrap();
+        let (backend, mut keyspace, _) = store(dir.path());
+        drop(keyspace.compact(101).unwrap());
+        keyspace.publish();
+        let keyspace = Arc::new(Mutex::new(keyspace));
+        let quotas = Quotas::new(keyspace.clone());
+        let steps = AtomicUsize::new(0);
+        let wait_until_parked = || std::thread::sleep(Duration::from_millis(500));
+        std::thread::scope(|scope| {
+            let held = keyspace.lock();
+            scope.spawn(|| {
+                while !step(101, &keyspace, &quotas, &backend, 1).is_last {
+                    steps.fetch_add(1, Ordering::Relaxed);
+                }
+            });
+            wait_until_parked();
+            let write = scope.spawn(|| {
+                let _keyspace = keyspace.lock();
+                steps.load(Ordering::Relaxed)
+            });
+            wait_until_parked();
+            MutexGuard::unlock_fair(held);
+            let waited = write.join().unwrap();
+            assert!(waited <= 1, "the write waited for {waited} steps");
+        });
+        assert!(steps.into_inner() > 50);
+        backend.stop();
+    }
+
+    #[test]
     fn stopping_does_not_wait_for_a_running_compaction() {
         let dir = tempfile::tempdir().unwrap();
         let (backend, mut keyspace, metrics) = store(dir.path());
