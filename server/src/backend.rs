@@ -30,7 +30,7 @@ use forebay_storage::{
     failpoint::{Point, reach},
     schema,
 };
-use parking_lot::{Condvar, Mutex, MutexGuard};
+use parking_lot::{Condvar, FairMutex, Mutex, MutexGuard};
 use tonic::Status;
 
 pub use self::ops::BackendOp;
@@ -88,8 +88,9 @@ struct BackendWriter {
     /// The last revision of keys that was committed since the start.
     committed_revision: AtomicI64,
     is_stopping: AtomicBool,
-    /// Held during a commit. Must be locked before `pending`.
-    committing: Mutex<()>,
+    /// Held during a commit. Must be locked before `pending`. Fair, so that a flush ends while one commit follows
+    /// another.
+    committing: FairMutex<()>,
     /// Called once, when the file cannot be written.
     fail: Mutex<Option<OnFailure>>,
     metrics: BackendMetrics,
@@ -168,7 +169,7 @@ impl Backend {
             unwritten: AtomicU64::new(0),
             committed_revision: AtomicI64::new(0),
             is_stopping: AtomicBool::new(false),
-            committing: Mutex::new(()),
+            committing: FairMutex::new(()),
             fail: Mutex::new(Some(Box::new(fail))),
             metrics,
         };
@@ -479,7 +480,7 @@ impl BackendWriter {
 
 #[cfg(test)]
 mod tests {
-    use std::{sync::mpsc, thread};
+    use std::{assert_matches, sync::mpsc, thread};
 
     use forebay_proto::leasepb::Lease;
 
@@ -506,6 +507,38 @@ mod tests {
         });
         let commits = &backend.shared.metrics.commit_seconds;
         assert!(commits.get_sample_count() > 0 && commits.get_sample_sum() < WAIT.as_secs_f64() / 2.0);
+    }
+
+    /// Makes one commit follow another, and returns how many of them pass a thread that waits for a lock.
+    fn commits_that_pass<Guard>(backend: &Backend, lock: impl Fn() -> Guard + Sync) -> u64 {
+        let wait_until_parked = || thread::sleep(Duration::from_millis(500));
+        let commits = || backend.shared.metrics.commit_seconds.get_sample_count();
+        let before = commits();
+        thread::scope(|scope| {
+            let held = lock();
+            scope.spawn(|| {
+                for index in 1..=100 {
+                    backend.add([BackendOp::Put(schema::lease(&Lease::default()))], index, 1);
+                    backend.flush().unwrap();
+                }
+            });
+            wait_until_parked();
+            let waiter = scope.spawn(|| {
+                let _guard = lock();
+                commits() - before
+            });
+            wait_until_parked();
+            drop(held);
+            waiter.join().unwrap()
+        })
+    }
+
+    #[test]
+    fn a_flush_and_another_writer_wait_for_one_commit() {
+        let dir = tempfile::tempdir().unwrap();
+        let backend = backend_in(dir.path(), db::Options::default());
+        assert_matches!(commits_that_pass(&backend, || backend.shared.committing.lock()), 0..=1);
+        assert_matches!(commits_that_pass(&backend, || backend.db().begin_write().unwrap()), 0..=1);
     }
 
     #[test]

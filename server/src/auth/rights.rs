@@ -14,7 +14,7 @@ use forebay_proto::{
         DeleteRangeRequest, InternalRaftRequest, PutRequest, RangeRequest, TxnRequest, request_op::Request,
     },
 };
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 
 use super::{
     AuthStore, Caller, ROOT,
@@ -191,7 +191,9 @@ impl<'s> Rights<'s> {
         if lessor.keys(id).next().is_none() || self.admin().is_ok() {
             return Ok(());
         }
-        self.check_granted(|granted| right(granted).cover_each(|from| lessor.first_key_from(id, from)))
+        let checked = self.check_granted(|granted| right(granted).cover_each(|from| lessor.first_key_from(id, from)));
+        MutexGuard::unlock_fair(lessor);
+        checked
     }
 }
 

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use parking_lot::Mutex;
+use parking_lot::FairMutex;
 
 use crate::{
     data_dir::lock_db,
@@ -78,7 +78,7 @@ fn write_copy(
     // No sync is needed before the copy is complete.
     let lazily = Options { page_size: from.meta.page_size, sync: false, ..options.clone() };
     let file = lock_db(&*options.disk, temporary)?;
-    let writer = Mutex::new(open_writer(file, temporary, path, &lazily, None)?);
+    let writer = FairMutex::new(open_writer(file, temporary, path, &lazily, None)?);
     let store = writer.lock().store.clone();
     copy(from, &writer, SyncAhead { store, path, sync: options.sync, is_wanted, copied: 0 })?;
     let mut writer = writer.into_inner();
@@ -121,7 +121,7 @@ impl SyncAhead<'_> {
     }
 }
 
-fn copy(from: &ReadTxn, to: &Mutex<Writer>, mut keeper: SyncAhead<'_>) -> Result<()> {
+fn copy(from: &ReadTxn, to: &FairMutex<Writer>, mut keeper: SyncAhead<'_>) -> Result<()> {
     // One transaction is enough for any size, because it writes to the file when it takes too much memory.
     let mut txn = WriteTxn::begin(to.lock())?;
     for name in from.buckets()? {

@@ -35,7 +35,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 
-use parking_lot::Mutex;
+use parking_lot::{FairMutex, Mutex};
 
 use crate::{
     data_dir::{LockedDataDir, lock_db},
@@ -95,7 +95,8 @@ struct DbInner {
     store: Mutex<Arc<Store>>,
     /// The replaced files that may still have readers.
     replaced: Mutex<Vec<Weak<Store>>>,
-    writer: Mutex<Writer>,
+    /// Fair, so that a defragmentation gets its turn while one commit follows another.
+    writer: FairMutex<Writer>,
     /// Locks on the rest of the data directory. `None` if the caller holds them, or if the file is read-only.
     _locked: Option<LockedDataDir>,
 }
@@ -166,7 +167,7 @@ impl Db {
                 options,
                 store,
                 replaced: Mutex::default(),
-                writer: Mutex::new(writer),
+                writer: FairMutex::new(writer),
                 _locked: locked,
             }),
         }

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use parking_lot::MutexGuard;
+use parking_lot::FairMutexGuard;
 
 use crate::failpoint::{Point, reach};
 
@@ -36,14 +36,14 @@ pub(super) struct Writer {
 /// written to the file, where no reader sees them before the commit.
 #[derive(Debug)]
 pub struct WriteTxn<'db> {
-    writer: MutexGuard<'db, Writer>,
+    writer: FairMutexGuard<'db, Writer>,
     meta: Meta,
     root: OpenBucket,
     staged: StagedPages,
 }
 
 impl<'db> WriteTxn<'db> {
-    pub(super) fn begin(mut writer: MutexGuard<'db, Writer>) -> Result<Self> {
+    pub(super) fn begin(mut writer: FairMutexGuard<'db, Writer>) -> Result<Self> {
         writer.store.check_writable()?;
         let Writer { store, freelist, .. } = &mut *writer;
         let meta = store.state(|state| {
