@@ -137,7 +137,8 @@ fn observe() -> String {
        forebay tap [flags]
 
 top shows the requests of the last 10 seconds by client, prefix and method, with the factors of their
-load: requests per second, objects per request, bytes per object. On a terminal it refreshes every second.
+load: requests per second, objects per request, bytes per object. On a terminal it refreshes every second,
+and waits for a gateway that restarts.
 quota shows the usage of each quota that the gateway has counted since it started.
 tap prints a line for each request when it completes. If tap falls behind, it says how many requests it missed.
 

@@ -5,7 +5,7 @@ use std::{
     ops::ControlFlow::Break,
     process::ExitCode,
     thread,
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use serde::Deserialize;
@@ -17,7 +17,7 @@ use super::{
     table::{Table, bytes, count},
 };
 use crate::{
-    flags::Problem,
+    flags::{Problem, syntax::one_line},
     report::{print, print_part},
 };
 
@@ -83,22 +83,40 @@ struct Memory {
 /// `forebay top`.
 pub fn top(args: &[String]) -> Result<ExitCode, Problem> {
     let arguments = Arguments::read(args)?;
-    let live = !arguments.once && arguments.output == OutputFormat::Table && io::stdout().is_terminal();
+    let mut page = fetch_page(&arguments)?;
+    if arguments.once || arguments.output != OutputFormat::Table || !io::stdout().is_terminal() {
+        return Ok(print(&page));
+    }
+    let (mut fetched_at, mut notice) = (Instant::now(), String::new());
     loop {
-        let text = request::get(&arguments.endpoint, "top")?;
-        let page = match arguments.output {
-            OutputFormat::Json => text,
-            OutputFormat::Table => top_table(&parse_json(&text)?, &arguments).to_string(),
-            OutputFormat::Csv => top_table(&parse_json(&text)?, &arguments).csv(),
-        };
-        if !live {
-            return Ok(print(&page));
-        }
-        if let Break(code) = print_part(&redraw(&page, screen_rows())) {
+        if let Break(code) = print_part(&redraw(&(notice + &page), screen_rows())) {
             return Ok(code);
         }
         thread::sleep(REDRAW);
+        notice = match fetch_page(&arguments) {
+            Ok(fetched) => {
+                (page, fetched_at) = (fetched, Instant::now());
+                String::new()
+            }
+            // The last figures stay, because they may show what brought the gateway down.
+            Err(Problem { text, .. }) => {
+                format!(
+                    "These figures are {} s old; still trying: {}\n",
+                    fetched_at.elapsed().as_secs(),
+                    one_line(&text)
+                )
+            }
+        };
     }
+}
+
+fn fetch_page(arguments: &Arguments) -> Result<String, Problem> {
+    let text = request::get(&arguments.endpoint, "top")?;
+    Ok(match arguments.output {
+        OutputFormat::Json => text,
+        OutputFormat::Table => top_table(&parse_json(&text)?, arguments).to_string(),
+        OutputFormat::Csv => top_table(&parse_json(&text)?, arguments).csv(),
+    })
 }
 
 /// Draws a page from the upper left corner of the screen and removes the previous one. Lines that do not fit are cut at

@@ -28,5 +28,6 @@ mod snapshots;
 mod sockets;
 mod tap;
 mod tls;
+mod top;
 mod traces;
 mod upstreams;

@@ -1,15 +1,10 @@
-//! Tests how `forebay tap` ends, and that an operator's command notices a load balancer.
+//! Tests how `forebay tap` ends.
 
 use std::{
     fs::File,
     path::Path,
     process::{Command, Output, Stdio},
     time::{Duration, Instant},
-};
-
-use tokio::{
-    io::copy_bidirectional,
-    net::{TcpListener, TcpStream},
 };
 
 use crate::role::{Role, forebay, program, single_member_flags};
@@ -43,27 +38,4 @@ async fn a_tap_reports_a_full_disk_and_does_not_delay_a_stop() {
     // A stop that waits for the tap breaks the connection at the end of its grace period.
     let expected = (Some(0), "tap: the gateway has closed the connection\n".to_owned());
     assert_eq!(ending(working.wait_with_output().unwrap()), expected);
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn top_warns_if_several_gateways_answer_at_its_address() {
-    let dir = tempfile::tempdir().unwrap();
-    let up = Role::start_plain(dir.path(), "up", &single_member_flags(&dir.path().join("data")));
-    let gateway = Role::start_plain(dir.path(), "gateway", &[format!("--endpoints=http://127.0.0.1:{}", up.port)]);
-    for ports in [[up.port, up.port], [up.port, gateway.port]] {
-        let balancer = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let endpoint = format!("--endpoint={}", balancer.local_addr().unwrap());
-        let balancing = tokio::spawn(async move {
-            for port in ports.into_iter().cycle() {
-                let (mut client, _) = balancer.accept().await.unwrap();
-                let mut server = TcpStream::connect(("127.0.0.1", port)).await.unwrap();
-                tokio::spawn(async move { copy_bidirectional(&mut client, &mut server).await });
-            }
-        });
-        let output = Command::new(program()).args(["top", "--once", &endpoint]).output().unwrap();
-        balancing.abort();
-        let errors = String::from_utf8(output.stderr).unwrap();
-        assert!(output.status.success(), "{errors}");
-        assert_eq!(errors.contains("several gateways answer"), ports[0] != ports[1], "{errors}");
-    }
 }
