@@ -7,7 +7,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use futures::{FutureExt as _, future::BoxFuture};
+use futures::{
+    FutureExt as _,
+    future::{BoxFuture, select_ok},
+};
 use hyper_util::rt::TokioIo;
 use tokio::{
     io::{AsyncRead, AsyncWrite},
@@ -32,6 +35,10 @@ pub type Dial = Arc<dyn Fn(String) -> BoxFuture<'static, io::Result<Box<dyn Conn
 
 /// Time limit for one attempt to connect.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long a silent attempt runs alone before the next one begins beside it.
+const HEDGE_DELAY: Duration = Duration::from_secs(1);
+/// The attempts that may begin beside a silent one. All of them fit into the default deadline.
+const HEDGES: u32 = 4;
 /// After this time without a connection, a command that waits on says why it waits. It is the default deadline.
 const SILENT_WAIT_MAX: Duration = Duration::from_secs(5);
 /// The first and the longest pause between attempts.
@@ -163,13 +170,9 @@ async fn keep(
 ) {
     let mut pause = PAUSES.0;
     while !states.is_closed() {
-        let (report, mut reports) = mpsc::channel(1);
-        let connecting = async {
-            let channel = connect(&settings, &endpoint, report).await?;
-            reports.recv().await.unwrap_or_else(|| Err(greeting::CLOSED.to_owned())).map(|()| channel)
-        };
+        let connecting = connect_hedged(&settings, &endpoint);
         match timeout(CONNECT_TIMEOUT, connecting).await.unwrap_or_else(|_| Err(NO_ANSWER.to_owned())) {
-            Ok(channel) => {
+            Ok(GreetedChannel { channel, mut reports }) => {
                 pause = PAUSES.0;
                 // Several requests may have reported the previous connection as broken. Ignore these reports.
                 let _ = lost.notified().now_or_never();
@@ -201,12 +204,26 @@ async fn keep(
     }
 }
 
-/// Opens a channel over one connection, which [`greeting::observe`] reports on.
-async fn connect(
-    settings: &ClientSettings,
-    endpoint: &str,
-    report: mpsc::Sender<Result<(), String>>,
-) -> Result<Channel, String> {
+/// A channel whose server has sent its greeting.
+struct GreetedChannel {
+    channel: Channel,
+    /// Closes when the connection ends.
+    reports: mpsc::Receiver<Result<(), String>>,
+}
+
+/// Connects, and begins further attempts while the first one is silent. It may have led to a frozen member behind a
+/// shared name or a load balancer. Only the first attempt's error counts, because its server may just be slow.
+async fn connect_hedged(settings: &ClientSettings, endpoint: &str) -> Result<GreetedChannel, String> {
+    let hedges =
+        (1..=HEDGES).map(|number| Box::pin(sleep(HEDGE_DELAY * number).then(|()| connect(settings, endpoint))));
+    tokio::select! {
+        first = connect(settings, endpoint) => first,
+        Ok((hedge, _)) = select_ok(hedges) => Ok(hedge),
+    }
+}
+
+/// Opens a channel over one connection, and waits for the server's greeting.
+async fn connect(settings: &ClientSettings, endpoint: &str) -> Result<GreetedChannel, String> {
     let authority = endpoint.split_once("://").map_or(endpoint, |(_, rest)| rest);
     // The dialer decides where to connect. This URL only sets the authority of requests, which cannot be a path.
     let mut to = Endpoint::from_shared(format!("http://{authority}"))
@@ -224,6 +241,7 @@ async fn connect(
             .keep_alive_timeout(timeout.unwrap_or(KEEPALIVE_TIMEOUT_IF_ZERO));
     }
     let (dial, endpoint) = (settings.dial.clone(), endpoint.to_owned());
+    let (report, mut reports) = mpsc::channel(1);
     let mut report = Some(report);
     let connector = tower::service_fn(move |_: Uri| {
         // The channel must not reconnect by itself, because it would not wait for the server's greeting.
@@ -233,7 +251,9 @@ async fn connect(
             opened.await.map(|connection| TokioIo::new(greeting::observe(connection, report)))
         }
     });
-    to.connect_with_connector(connector).await.map_err(|error| innermost(&error))
+    let channel = to.connect_with_connector(connector).await.map_err(|error| innermost(&error))?;
+    reports.recv().await.unwrap_or_else(|| Err(greeting::CLOSED.to_owned()))?;
+    Ok(GreetedChannel { channel, reports })
 }
 
 fn innermost(mut error: &(dyn std::error::Error + 'static)) -> String {
@@ -252,22 +272,26 @@ mod tests {
     use super::*;
     use crate::client::Login;
 
-    #[tokio::test(start_paused = true)]
-    async fn after_a_loss_an_old_connection_is_replaced_but_used_until_then() {
+    /// Opens links to fake servers. `greets_after` gets the number of an attempt, and returns the time until its server
+    /// answers; with `None`, the attempt fails. Also returns the count of attempts.
+    fn links(endpoints: &[&str], greets_after: fn(usize) -> Option<Duration>) -> (Links, Arc<AtomicUsize>) {
         let attempts = Arc::new(AtomicUsize::new(0));
         let counted = Arc::clone(&attempts);
-        // Only the first connection to each endpoint succeeds.
         let dial: Dial = Arc::new(move |_| {
-            let is_first = counted.fetch_add(1, Ordering::Relaxed) < 2;
+            let delay = greets_after(counted.fetch_add(1, Ordering::Relaxed));
             Box::pin(async move {
-                let (near, mut far) = is_first.then(|| tokio::io::duplex(1000)).ok_or(io::ErrorKind::TimedOut)?;
-                far.write_all(&[0, 0, 0, 4, 0, 0, 0, 0, 0]).await?;
-                tokio::spawn(async move { tokio::io::copy(&mut far, &mut tokio::io::sink()).await });
+                let delay = delay.ok_or(io::ErrorKind::TimedOut)?;
+                let (near, mut far) = tokio::io::duplex(1000);
+                tokio::spawn(async move {
+                    sleep(delay).await;
+                    far.write_all(&[0, 0, 0, 4, 0, 0, 0, 0, 0]).await?;
+                    tokio::io::copy(&mut far, &mut tokio::io::sink()).await
+                });
                 Ok(Box::new(near) as Box<dyn Connection>)
             })
         });
         let links = Links::open(&ClientSettings {
-            endpoints: vec!["a:1".to_owned(), "b:1".to_owned()],
+            endpoints: endpoints.iter().map(|endpoint| (*endpoint).to_owned()).collect(),
             dial,
             login: Login::Anonymous,
             dial_timeout: None,
@@ -277,6 +301,36 @@ mod tests {
             receive_max: 0,
             is_verbose: false,
         });
+        (links, attempts)
+    }
+
+    /// Returns the whole seconds until one endpoint is connected, and the attempts made by a minute later.
+    async fn seconds_and_attempts(greets_after: fn(usize) -> Option<Duration>) -> (u64, usize) {
+        let began = time::Instant::now();
+        let (links, attempts) = links(&["a:1"], greets_after);
+        assert!(links.ready(None).await.is_ok());
+        let took = began.elapsed();
+        sleep(Duration::from_mins(1)).await;
+        (took.as_secs(), attempts.load(Ordering::Relaxed))
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_frozen_member_behind_an_endpoint_delays_a_command_by_one_second() {
+        const FROZEN: Duration = Duration::from_hours(1);
+        assert_eq!(seconds_and_attempts(|_| Some(Duration::ZERO)).await, (0, 1));
+        assert_eq!(seconds_and_attempts(|number| Some(if number < 1 { FROZEN } else { Duration::ZERO })).await, (1, 2));
+        assert_eq!(seconds_and_attempts(|number| Some(if number < 4 { FROZEN } else { Duration::ZERO })).await, (4, 5));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_slow_server_is_waited_for_although_later_attempts_fail() {
+        assert_eq!(seconds_and_attempts(|number| (number == 0).then_some(Duration::from_secs(10))).await, (10, 5));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn after_a_loss_an_old_connection_is_replaced_but_used_until_then() {
+        // Only the first connection to each endpoint succeeds.
+        let (links, attempts) = links(&["a:1", "b:1"], |number| (number < 2).then_some(Duration::ZERO));
         sleep(2 * OLD_AFTER).await;
         links.lost(0);
         sleep(PAUSES.0 / 2).await;
