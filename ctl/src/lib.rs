@@ -11,6 +11,7 @@ pub mod client;
 mod commands;
 pub mod completion;
 pub mod go;
+pub mod hedging;
 mod help;
 mod host;
 mod kubernetes;

@@ -3,7 +3,10 @@
 use std::{path::Path, sync::Arc, time::Duration};
 
 use anyhow::{Context as _, ensure};
-use forebay_ctl::snapshot::{self, SavedSnapshot};
+use forebay_ctl::{
+    hedging::connect_hedged,
+    snapshot::{self, SavedSnapshot},
+};
 use forebay_edge::tls::KeyPair;
 use forebay_gateway::upstream::{self, Address, Connector, PlainConnector, TlsConnector};
 use forebay_proto::etcdserverpb::{
@@ -68,6 +71,8 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 const SNAPSHOT_START_TIMEOUT: Duration = Duration::from_secs(300);
 /// How long the first call on a connection may take to show that the port is the wrong one.
 const PROBE_MAX: Duration = Duration::from_secs(2);
+/// The time between attempts while an endpoint is silent. All of them fit into [`PROBE_MAX`].
+const HEDGE_DELAY: Duration = Duration::from_millis(400);
 
 /// The state of a member's client port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -167,7 +172,7 @@ impl ConnectionSettings {
     }
 
     async fn open(&self, endpoint: &Address) -> anyhow::Result<Session> {
-        let (channel, _) = self.connect_to_api(endpoint).await?;
+        let (channel, _) = connect_hedged(HEDGE_DELAY, || self.connect_to_api(endpoint)).await?;
         let token = if let Some((name, password)) = self.user.split_once(':') {
             let ask = AuthenticateRequest { name: name.to_owned(), password: password.to_owned() };
             let answer = tokio::time::timeout(TIMEOUT, AuthClient::new(channel.clone()).authenticate(ask)).await;

@@ -2,6 +2,7 @@
 
 mod advisories;
 mod attacks;
+mod balancer;
 mod checks;
 mod client_certificates;
 mod defaults;

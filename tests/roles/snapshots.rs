@@ -1,11 +1,18 @@
-//! Tests snapshots with auth: only root may take one, and it contains users and permissions.
+//! Tests backups with auth, and through a load balancer.
 
 use std::{
+    iter,
     path::Path,
     process::{Command, Output},
+    time::{Duration, Instant},
 };
 
-use crate::role::{Role, free_port, program};
+use tokio::net::TcpListener;
+
+use crate::{
+    balancer::balance,
+    role::{Role, forebay, free_port, program, single_member_flags},
+};
 
 fn server(dir: &Path, data: &str, peer: u16) -> Role {
     let url = format!("http://127.0.0.1:{peer}");
@@ -100,4 +107,20 @@ async fn only_root_takes_a_snapshot_and_a_restore_keeps_users_and_permissions() 
     assert!(read(&restored, &alice, BAR).await.contains("permission denied"));
     let root = log_in(&restored, "root", "root").await.unwrap();
     assert!(read(&restored, &root, BAR).await.contains(&format!(r#""value":"{BAR}""#)));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_backup_gets_past_a_frozen_member_behind_a_load_balancer() {
+    let dir = tempfile::tempdir().unwrap();
+    let member = Role::start_plain(dir.path(), "server", &single_member_flags(&dir.path().join("data")));
+    // The kernel accepts connections for a frozen process.
+    let frozen = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    for command in ["ctl", "utl"] {
+        let ports = iter::once(frozen.local_addr().unwrap().port()).chain(iter::repeat(member.port));
+        let balancer = balance(ports).await;
+        let began = Instant::now();
+        forebay(dir.path(), &format!("{command} snapshot save {command}.db --endpoints={balancer}")).unwrap();
+        assert!(began.elapsed() < Duration::from_secs(15), "{command} took {:?}", began.elapsed());
+        forebay(dir.path(), &format!("utl snapshot verify {command}.db")).unwrap();
+    }
 }

@@ -12,12 +12,11 @@ use rustix::{
     process::Signal,
     pty::{self, OpenptFlags},
 };
-use tokio::{
-    io::copy_bidirectional,
-    net::{TcpListener, TcpStream},
-};
 
-use crate::role::{Role, program, single_member_flags};
+use crate::{
+    balancer::balance,
+    role::{Role, program, single_member_flags},
+};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn top_warns_if_several_gateways_answer_at_its_address() {
@@ -25,17 +24,8 @@ async fn top_warns_if_several_gateways_answer_at_its_address() {
     let up = Role::start_plain(dir.path(), "up", &single_member_flags(&dir.path().join("data")));
     let gateway = Role::start_plain(dir.path(), "gateway", &[format!("--endpoints=http://127.0.0.1:{}", up.port)]);
     for ports in [[up.port, up.port], [up.port, gateway.port]] {
-        let balancer = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let endpoint = format!("--endpoint={}", balancer.local_addr().unwrap());
-        let balancing = tokio::spawn(async move {
-            for port in ports.into_iter().cycle() {
-                let (mut client, _) = balancer.accept().await.unwrap();
-                let mut server = TcpStream::connect(("127.0.0.1", port)).await.unwrap();
-                tokio::spawn(async move { copy_bidirectional(&mut client, &mut server).await });
-            }
-        });
+        let endpoint = format!("--endpoint={}", balance(ports.into_iter().cycle()).await);
         let output = Command::new(program()).args(["top", "--once", &endpoint]).output().unwrap();
-        balancing.abort();
         let errors = String::from_utf8(output.stderr).unwrap();
         assert!(output.status.success(), "{errors}");
         assert_eq!(errors.contains("several gateways answer"), ports[0] != ports[1], "{errors}");

@@ -7,10 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use futures::{
-    FutureExt as _,
-    future::{BoxFuture, select_ok},
-};
+use futures::{FutureExt as _, future::BoxFuture};
 use hyper_util::rt::TokioIo;
 use tokio::{
     io::{AsyncRead, AsyncWrite},
@@ -22,6 +19,7 @@ use tonic::transport::{Channel, Endpoint, Uri};
 use super::{ClientSettings, Error, greeting, within};
 use crate::{
     go,
+    hedging::connect_hedged,
     screen::{self, Progress, Style},
 };
 
@@ -35,10 +33,8 @@ pub type Dial = Arc<dyn Fn(String) -> BoxFuture<'static, io::Result<Box<dyn Conn
 
 /// Time limit for one attempt to connect.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
-/// How long a silent attempt runs alone before the next one begins beside it.
+/// The time between attempts while an endpoint is silent. All of them fit into the default deadline.
 const HEDGE_DELAY: Duration = Duration::from_secs(1);
-/// The attempts that may begin beside a silent one. All of them fit into the default deadline.
-const HEDGES: u32 = 4;
 /// After this time without a connection, a command that waits on says why it waits. It is the default deadline.
 const SILENT_WAIT_MAX: Duration = Duration::from_secs(5);
 /// The first and the longest pause between attempts.
@@ -170,7 +166,7 @@ async fn keep(
 ) {
     let mut pause = PAUSES.0;
     while !states.is_closed() {
-        let connecting = connect_hedged(&settings, &endpoint);
+        let connecting = connect_hedged(HEDGE_DELAY, || connect(&settings, &endpoint));
         match timeout(CONNECT_TIMEOUT, connecting).await.unwrap_or_else(|_| Err(NO_ANSWER.to_owned())) {
             Ok(GreetedChannel { channel, mut reports }) => {
                 pause = PAUSES.0;
@@ -209,17 +205,6 @@ struct GreetedChannel {
     channel: Channel,
     /// Closes when the connection ends.
     reports: mpsc::Receiver<Result<(), String>>,
-}
-
-/// Connects, and begins further attempts while the first one is silent. It may have led to a frozen member behind a
-/// shared name or a load balancer. Only the first attempt's error counts, because its server may just be slow.
-async fn connect_hedged(settings: &ClientSettings, endpoint: &str) -> Result<GreetedChannel, String> {
-    let hedges =
-        (1..=HEDGES).map(|number| Box::pin(sleep(HEDGE_DELAY * number).then(|()| connect(settings, endpoint))));
-    tokio::select! {
-        first = connect(settings, endpoint) => first,
-        Ok((hedge, _)) = select_ok(hedges) => Ok(hedge),
-    }
 }
 
 /// Opens a channel over one connection, and waits for the server's greeting.
