@@ -52,7 +52,8 @@ async fn low_space_is_reported_before_it_runs_out() -> anyhow::Result<()> {
         let (mut kv, mut maintenance) = (KvClient::new(channel.clone()), MaintenanceClient::new(channel));
         examine(&[&endpoint]).unwrap().expect("space", "PASS", "7.6MiB").unwrap();
         for number in 0.. {
-            put(&mut kv, number, 200_000).await;
+            // A put can grow the file by four values. That must be too little to skip from below 80 % to 90 %.
+            put(&mut kv, number, 100_000).await;
             // The reported size grows only after a backend commit, which a hash waits for.
             maintenance.hash(HashRequest {}).await?;
             let examined = examine(&[&endpoint]).unwrap();
