@@ -10,6 +10,10 @@ use tonic::{
     transport::{Channel, Endpoint, Error},
 };
 
+/// A call fails if the server is silent for this time, and then does not answer a ping in the same time. That tells a
+/// frozen member from a busy one. etcdctl pings as often, so servers allow it.
+const PING_INTERVAL: Duration = Duration::from_secs(10);
+
 /// Connects to one of the IP addresses in `found`. If that is `None`, each connection resolves the name.
 pub(crate) async fn connect(
     connector: Arc<dyn Connector>,
@@ -20,6 +24,7 @@ pub(crate) async fn connect(
     // The connector decides where and how to connect. With https in the first URI, tonic would add TLS of its own.
     let origin = Endpoint::from_shared(format!("{}://{}", address.scheme, address.authority))?.uri().clone();
     let endpoint = Endpoint::from_shared(format!("http://{}", address.authority))?.origin(origin);
+    let endpoint = endpoint.http2_keep_alive_interval(PING_INTERVAL).keep_alive_timeout(PING_INTERVAL);
     let address = address.clone();
     let connect = tower::service_fn(move |_: http::Uri| {
         let (connector, address, found) = (Arc::clone(&connector), address.clone(), found.clone());

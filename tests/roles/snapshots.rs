@@ -124,3 +124,15 @@ async fn a_backup_gets_past_a_frozen_member_behind_a_load_balancer() {
         forebay(dir.path(), &format!("utl snapshot verify {command}.db")).unwrap();
     }
 }
+
+#[test]
+fn a_backup_of_a_frozen_member_fails_soon() {
+    let dir = tempfile::tempdir().unwrap();
+    let frozen = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let began = Instant::now();
+    let save = format!("utl snapshot save backup.db --endpoints={}", frozen.local_addr().unwrap());
+    let error = forebay(dir.path(), &save).unwrap_err();
+    assert!(began.elapsed() < Duration::from_secs(60), "it took {:?}", began.elapsed());
+    assert!(error.contains("timed out"), "{error}");
+    assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
+}
