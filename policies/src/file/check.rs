@@ -3,6 +3,7 @@
 mod levels;
 mod namespaces;
 mod overlap;
+mod prefixes;
 mod quotas;
 mod rules;
 mod subjects;

@@ -34,11 +34,12 @@ pub fn decode(bytes: &[u8]) -> Result<String, Problem> {
     }
 }
 
-/// Removes byte order marks, Markdown fences, non-breaking spaces outside quotes, and tabs in indentations.
+/// Removes byte order marks, Markdown fences, non-breaking spaces outside quotes, tabs in indentations, and a final
+/// `---`.
 pub fn clean(text: &str) -> Result<Cow<'_, str>, Problem> {
     let is_fenced = text.trim_start_matches('\u{feff}').trim_start().starts_with("```");
     if !is_fenced && !text.contains(|c: char| c == '\t' || is_invisible(c) || is_wide_space(c)) {
-        return Ok(Cow::Borrowed(text));
+        return Ok(Cow::Borrowed(without_empty_documents(text)));
     }
     let mut lines: Vec<String> = text.split('\n').map(without_odd_spaces).collect();
     if is_fenced {
@@ -50,10 +51,29 @@ pub fn clean(text: &str) -> Result<Cow<'_, str>, Problem> {
         }
     }
     // YAML allows tabs in lists and texts that continue on the next line.
-    if yaml_serde::from_str::<IgnoredAny>(&lines.join("\n")).is_err() {
+    if yaml_serde::from_str::<IgnoredAny>(without_empty_documents(&lines.join("\n"))).is_err() {
         indent_with_spaces(&mut lines)?;
     }
-    Ok(Cow::Owned(lines.join("\n")))
+    Ok(Cow::Owned(without_empty_documents(&lines.join("\n")).to_owned()))
+}
+
+/// Removes the separators at the end of a file. Templates leave them there, and each begins an empty document.
+fn without_empty_documents(text: &str) -> &str {
+    let (mut start, mut end) = (text.len(), text.len());
+    for line in text.split_inclusive('\n').rev() {
+        start -= line.len();
+        if line.trim_end() == "---" {
+            end = start;
+        } else if !is_blank(line) {
+            break;
+        }
+    }
+    &text[..end]
+}
+
+/// Returns true if a line has at most a comment.
+fn is_blank(line: &str) -> bool {
+    matches!(line.trim().as_bytes(), [] | [b'#', ..])
 }
 
 /// Reports a Markdown fence that [`clean`] has left, as the cause of a syntax error. The text around a fence is not
@@ -99,7 +119,6 @@ fn without_odd_spaces(line: &str) -> String {
 /// Replaces tabs by spaces. The width of a tab is not defined, so this works only if every indented line uses tabs.
 fn indent_with_spaces(lines: &mut [String]) -> Result<(), Problem> {
     let indentation = |line: &str| line.len() - line.trim_start_matches([' ', '\t']).len();
-    let is_blank = |line: &str| matches!(line.trim().as_bytes(), [] | [b'#', ..]);
     let indented = || lines.iter().enumerate().filter(|(_, line)| !is_blank(line) && indentation(line) > 0);
     let Some((tabbed, _)) = indented().find(|(_, line)| line[..indentation(line)].contains('\t')) else {
         return Ok(());

@@ -2,6 +2,8 @@
 //!
 //! `yaml_serde` reports positions only for errors, so the text is read again as a stream of events.
 
+use std::collections::HashSet;
+
 use saphyr_parser::{Event, Marker, Parser};
 
 /// A step of a path in a document.
@@ -22,15 +24,57 @@ pub(super) fn locate_value(text: &str, path: &[PathStep]) -> Option<(usize, usiz
     find(text, path).map(|(_, value)| position(value))
 }
 
+/// Line and column at which a second document begins.
+pub(super) fn locate_second_document(text: &str) -> Option<(usize, usize)> {
+    events(text).filter(|(event, _)| matches!(event, Event::DocumentStart(_))).nth(1).map(|(_, start)| position(start))
+}
+
+/// Line and column of the first key that its mapping already has.
+pub(super) fn locate_repeated_key(text: &str) -> Option<(usize, usize)> {
+    // For each open collection: its keys if it is a mapping, and the number of its nodes so far.
+    let mut open: Vec<(Option<HashSet<_>>, usize)> = Vec::new();
+    for (event, start) in events(text) {
+        if matches!(event, Event::MappingEnd | Event::SequenceEnd) {
+            open.pop();
+            continue;
+        }
+        if let Some((Some(keys), nodes)) = open.last_mut() {
+            if let Event::Scalar(key, ..) = &event
+                && nodes.is_multiple_of(2)
+                && !keys.insert(key.clone())
+            {
+                return Some(position(start));
+            }
+            *nodes += 1;
+        }
+        match event {
+            Event::MappingStart(..) => open.push((Some(HashSet::new()), 0)),
+            Event::SequenceStart(..) => open.push((None, 0)),
+            _ => {}
+        }
+    }
+    None
+}
+
+/// Line and column of the first character that YAML does not allow.
+pub(super) fn locate_control_character(text: &str) -> Option<(usize, usize)> {
+    let is_forbidden = |c: char| c.is_control() && !matches!(c, '\t' | '\r' | '\u{85}');
+    text.lines().zip(1..).find_map(|(line, number)| Some((number, 1 + line.chars().position(is_forbidden)?)))
+}
+
+/// The events of a text up to its first error, and where each begins.
+fn events(text: &str) -> impl Iterator<Item = (Event<'_>, Marker)> {
+    Parser::new_from_str(text).map_while(Result::ok).map(|(event, span)| (event, span.start))
+}
+
 fn position(marker: Marker) -> (usize, usize) {
     (marker.line(), marker.col() + 1)
 }
 
 /// Returns where the node's key and its value begin. A path that leads through an alias ends at the alias.
 fn find(text: &str, path: &[PathStep]) -> Option<(Marker, Marker)> {
-    let events = Parser::new_from_str(text).map_while(Result::ok).map(|(event, span)| (event, span.start));
     // The first two events begin the stream and the document.
-    let mut events = events.skip(2);
+    let mut events = events(text).skip(2);
     let (mut node, mut start) = events.next()?;
     let mut key_start = start;
     for step in path {

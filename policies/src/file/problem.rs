@@ -2,6 +2,8 @@
 
 use std::fmt;
 
+use super::locate::{locate_control_character, locate_repeated_key, locate_second_document};
+
 /// A problem in a file, with its position.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Problem {
@@ -33,11 +35,21 @@ impl Problem {
         Problem { line: 1, column: 1, path: String::new(), text, hint: None }
     }
 
-    pub(super) fn of_yaml(error: &yaml_serde::Error) -> Problem {
-        let (line, column) = error.location().map_or((0, 0), |at| (at.line(), at.column()));
+    /// Describes why `file` is not one YAML document. For some errors, the parser has no position or a wrong one.
+    pub(super) fn of_yaml(error: &yaml_serde::Error, file: &str) -> Problem {
         let text = error.to_string();
         // The position is printed before the text already.
         let text = text.rsplit_once(" at line ").map_or(text.as_str(), |(text, _)| text);
+        let (text, position) = if text.contains("duplicate entry") {
+            (text, locate_repeated_key(file))
+        } else if text.contains("more than one document") {
+            ("a second document begins here, but a file has one policy", locate_second_document(file))
+        } else if text.starts_with("control characters") {
+            ("control characters are not allowed", locate_control_character(file))
+        } else {
+            (text, None)
+        };
+        let (line, column) = position.or_else(|| error.location().map(|at| (at.line(), at.column()))).unwrap_or((0, 0));
         Problem { line, column, path: String::new(), text: text.to_owned(), hint: None }
     }
 }

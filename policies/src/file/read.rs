@@ -33,7 +33,7 @@ const INDEPENDENT_KEYS: [&str; 3] = ["name", "matchingPrecedence", "priorityLeve
 
 /// Reads a file. It fails only if the text is not valid YAML.
 pub(super) fn read(text: &str) -> Result<ReadDocument, Problem> {
-    let mut root: Value = yaml_serde::from_str(text).map_err(|error| Problem::of_yaml(&error))?;
+    let mut root: Value = yaml_serde::from_str(text).map_err(|error| Problem::of_yaml(&error, text))?;
     let mut reading = ReadDocument::default();
     for unknown in schema::unknown_keys(&root) {
         let (line, column) = locate(text, &unknown.path).unwrap_or((0, 0));
@@ -61,7 +61,12 @@ pub(super) fn read(text: &str) -> Result<ReadDocument, Problem> {
             Err(error) => error,
         };
         let path = reading.in_file(error.path());
-        let what = error.into_inner().to_string();
+        let mut what = error.into_inner().to_string();
+        if let Some((found, _)) = what.split_once("a Value::Tagged enum")
+            && let Some(words) = schema::allowed_words(&path)
+        {
+            what = format!("{found}{}", words.join(" or "));
+        }
         if !reading.is_known_to_miss(&path, &what) {
             let (line, column) = locate_value(text, &path).unwrap_or((1, 1));
             reading.problems.push(Problem { line, column, path: write_path(&path), text: what.clone(), hint: None });

@@ -1,5 +1,7 @@
 //! The JSON schema of policy files, and a check for unknown keys.
 
+use std::{slice, sync::LazyLock};
+
 use forebay_proto::suggest;
 use serde_json::Value as Json;
 use yaml_serde::Value;
@@ -8,6 +10,9 @@ use super::{locate::PathStep, problem::FINDINGS_MAX};
 
 /// The JSON schema, for editors.
 pub const SCHEMA: &str = include_str!("../../schema.json");
+
+static PARSED: LazyLock<Json> =
+    LazyLock::new(|| serde_json::from_str(SCHEMA).expect("invariant: the shipped schema is JSON"));
 
 /// A key that is not in the schema.
 pub(super) struct UnknownKey {
@@ -18,21 +23,36 @@ pub(super) struct UnknownKey {
 
 /// Finds all keys of a document that are not in the schema.
 pub(super) fn unknown_keys(document: &Value) -> Vec<UnknownKey> {
-    let schema: Json = serde_json::from_str(SCHEMA).expect("invariant: the shipped schema is JSON");
-    let mut walk = SchemaWalker { schema: &schema, path: Vec::new(), found: Vec::new() };
-    walk.node(document, &schema);
+    let mut walk = SchemaWalker { path: Vec::new(), found: Vec::new() };
+    walk.node(document, &PARSED);
     walk.found
 }
 
-struct SchemaWalker<'a> {
-    schema: &'a Json,
+/// Returns the values that the node at this path may have, if the schema lists them.
+pub(super) fn allowed_words(path: &[PathStep]) -> Option<Vec<&'static str>> {
+    let node = path.iter().fold(&*PARSED, |node, step| match step {
+        PathStep::Key(key) => follow(&node["properties"][key]),
+        PathStep::Index(_) => follow(&node["items"]),
+    });
+    let words = node["enum"].as_array().map_or(slice::from_ref(&node["const"]), Vec::as_slice);
+    words.iter().map(Json::as_str).collect()
+}
+
+/// Returns the part of the schema to which a node refers, or the node itself.
+fn follow(node: &Json) -> &Json {
+    let Some(reference) = node.get("$ref").and_then(Json::as_str) else { return node };
+    let found = reference.strip_prefix('#').and_then(|pointer| PARSED.pointer(pointer));
+    found.expect("invariant: the shipped schema refers to itself alone")
+}
+
+struct SchemaWalker {
     path: Vec<PathStep>,
     found: Vec<UnknownKey>,
 }
 
-impl<'a> SchemaWalker<'a> {
-    fn node(&mut self, node: &Value, schema: &'a Json) {
-        let schema = self.follow(schema);
+impl SchemaWalker {
+    fn node(&mut self, node: &Value, schema: &Json) {
+        let schema = follow(schema);
         match node {
             Value::Mapping(entries) => {
                 let Some(properties) = schema.get("properties").and_then(Json::as_object) else { return };
@@ -57,12 +77,6 @@ impl<'a> SchemaWalker<'a> {
             }
             _ => {}
         }
-    }
-
-    fn follow(&self, schema: &'a Json) -> &'a Json {
-        let Some(reference) = schema.get("$ref").and_then(Json::as_str) else { return schema };
-        let found = reference.strip_prefix('#').and_then(|pointer| self.schema.pointer(pointer));
-        found.expect("invariant: the shipped schema refers to itself alone")
     }
 
     fn unknown<'k>(&mut self, key: &str, known: impl Iterator<Item = &'k str> + Clone) {

@@ -431,6 +431,54 @@ fn a_wildcard_or_typographic_quotes_in_a_prefix_cause_warnings() {
 }
 
 #[test]
+fn quotas_and_namespaces_get_the_warnings_about_prefixes_too() {
+    for list in ["quotas: [{hard: {objects: 1}", "namespaces: [{subjects: [ip=10.0.0.1]"] {
+        let hints = |prefix: &str| -> Vec<_> {
+            let loaded = load(&spec(&format!("  {list}, name: a, prefix: {prefix}}}]"))).expect(prefix);
+            loaded.warnings.into_iter().filter_map(|warning| warning.hint).collect()
+        };
+        for (prefix, hint) in [
+            ("/teams/*/", "end the prefix before it"),
+            ("/teams/*", "end the prefix before it"),
+            ("“/teams/”", "use \" or '"),
+            (r"/gr\xc3\xbcn/", r#"write "/grün/""#),
+            (r#""/gr\xc3\xbcn/""#, r#"write "/grün/""#),
+            (r"/a\xff/", "end the prefix before it"),
+        ] {
+            assert_eq!(hints(prefix), [hint], "{list}: {prefix}");
+        }
+        for prefix in ["/grün/", "/日本/", r"/dos\xyz/", r#""/a\x01/""#] {
+            assert_eq!(hints(prefix), [""; 0], "{list}: {prefix}");
+        }
+    }
+}
+
+#[test]
+fn separators_at_the_end_of_a_file_are_ignored() {
+    for end in ["---", "---\r\n\r\n# Source: empty.yaml\r\n--- \r\n", "---\n#\u{a0}\n"] {
+        assert_eq!(load(&format!("---\n{FULL}{end}")).expect(end).document, load(FULL).expect("it is valid").document);
+    }
+}
+
+#[test]
+fn mistakes_in_the_yaml_are_reported_at_their_line() {
+    let quota = "  quotas:\n  - name: a\n    prefix: name\n    hard: {objects: 1}";
+    for (line, wanted) in [
+        ("    name: b", "line 8, column 5: spec.quotas[0]: duplicate entry with key \"name\""),
+        ("    mode: \u{1b}", "line 8, column 11: control characters are not allowed"),
+        ("---\nkind: Other", "line 8, column 1: a second document begins here, but a file has one policy"),
+        (
+            "    mode: true",
+            "line 8, column 11: spec.quotas[0].mode: invalid type: boolean `true`, expected Shadow or Enforce",
+        ),
+    ] {
+        assert_eq!(errors(&spec(&format!("{quota}\n{line}"))), [wanted]);
+    }
+    let found = errors(&spec(quota).replace("TrafficPolicy", ""));
+    assert!(found[0].ends_with("expected TrafficPolicy"), "{found:?}");
+}
+
+#[test]
 fn mistakes_in_the_names_of_proxied_clients_cause_warnings() {
     let found = warnings(&spec(
         "  identity: [peerIP, 'metadata:x-forwarded-for', userAgent]

@@ -1,6 +1,6 @@
 //! Checks namespaces, for example those that let clients see each other's keys.
 
-use super::{CheckPosition, Findings, name, overlap::PrefixSet, subjects, unique};
+use super::{CheckPosition, Findings, name, overlap::PrefixSet, prefixes::warn_about_notation, subjects, unique};
 use crate::{
     Subject,
     file::{Spec, document::NamespaceSpec},
@@ -43,6 +43,7 @@ fn check_prefix(all: &[NamespaceSpec], prefix: &str, position: &CheckPosition, f
     if prefix.is_empty() {
         findings.error(position, "the prefix is empty, so the namespace restricts nothing");
     }
+    warn_about_notation(prefix, position, findings);
     // After a separator, one namespace lies in another on purpose. `/team10` in `/team1` is a mistake.
     let is_inside = |other: &&NamespaceSpec| other.prefix != prefix && other.prefix.starts_with(prefix);
     if let Some(inner) = all.iter().find(is_inside).filter(|_| prefix.ends_with(char::is_alphanumeric)) {

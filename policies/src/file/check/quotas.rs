@@ -1,6 +1,6 @@
 //! Checks quotas, for example quotas without limits, or with contradictory ones.
 
-use super::{CheckPosition, Findings, name, unique};
+use super::{CheckPosition, Findings, name, prefixes::warn_about_notation, unique};
 use crate::file::{Allowed, Hard, QuotaSpec};
 
 /// etcd's default limit for a request. No object can be larger.
@@ -42,7 +42,7 @@ fn check_entry(quota: &QuotaSpec, position: &CheckPosition, findings: &mut Findi
     }
     if quota.prefix.is_empty() {
         findings.warn(&position.key("prefix"), "the prefix is empty, so the quota covers all keys");
-    } else if !quota.prefix.ends_with('/') {
+    } else if !warn_about_notation(&quota.prefix, &position.key("prefix"), findings) && !quota.prefix.ends_with('/') {
         findings
             .warn(&position.key("prefix"), format!("the quota also covers keys like {}x", quota.prefix))
             .hint("end the prefix with /");

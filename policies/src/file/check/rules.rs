@@ -2,7 +2,7 @@
 
 use forebay_proto::{methods::Work, suggest};
 
-use super::{CheckPosition, Findings, name, overlap::Coverage, subjects, unique};
+use super::{CheckPosition, Findings, name, overlap::Coverage, prefixes::warn_about_notation, subjects, unique};
 use crate::{
     Limits, Match, Rpc, Scope,
     file::{
@@ -118,11 +118,8 @@ fn matches(matches: &Match, position: &CheckPosition, findings: &mut Findings) {
             let position = position.key(key).index(at);
             if prefix.is_empty() {
                 findings.warn(&position, "an empty prefix matches every key");
-            } else if prefix.contains('*') {
-                findings.warn(&position, "* is no wildcard in a prefix").hint("end the prefix before it");
-            } else if prefix.starts_with(['“', '”', '„', '‘', '’']) {
-                findings.warn(&position, "the typographic quotes are part of the prefix").hint("use \" or '");
             }
+            warn_about_notation(prefix, &position, findings);
         }
         if !prefixes.is_empty() && !matches.rpcs.is_empty() && !matches.rpcs.iter().any(|rpc| rpc.names_keys()) {
             findings.error(&position.key(key), "none of the rule's methods has keys, so the rule matches nothing");
