@@ -169,6 +169,8 @@ async fn exit_statuses_and_reports_follow_the_flags() -> anyhow::Result<()> {
 
         ensure!(status(&[&endpoint, "--assert=p99<60s,errors<1,rate>1"])? == Some(0));
         ensure!(status(&[&endpoint, "--assert=p99<1us"])? == Some(1));
+        let one_request = bench(&["put", "--rate=1/s", "--duration=1s", "--assert=rate<1.1", &endpoint])?.output()?;
+        ensure!(one_request.status.success(), "the rate covers the whole duration: {one_request:?}");
         ensure!(status(&[&endpoint, "--assert=p99 is small"])? == Some(2));
         ensure!(status(&["--endpoints=127.0.0.1:1"])? == Some(1), "nobody is there");
         ensure!(status(&[&endpoint, "--val-size=3000000", "--total=2"])? == Some(1), "every request is refused");

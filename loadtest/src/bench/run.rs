@@ -136,7 +136,7 @@ impl Plan {
                 let entries: Vec<&str> = self.abuses.entries.iter().map(|entry| entry.name()).collect();
                 format!("{} beside {} puts a second", entries.join(", "), self.shape.bystander_rate)
             }
-            (Some(rate), _) => format!("open loop at {rate}"),
+            (Some(rate), _) => format!("open loop at {}", rate.describe()),
             (None, _) => "closed loop".to_owned(),
         };
         let length = if *total == u64::MAX { format!("{duration:?}") } else { format!("{total} requests") };
@@ -236,7 +236,7 @@ impl Plan {
         });
         let shared_target = Arc::new(target.clone());
         let (mut clients, mut background) = (JoinSet::new(), JoinSet::new());
-        let mut number = 0;
+        let (mut number, mut scheduled) = (0, Duration::ZERO);
         for flow in self.scenario.flows(&self.shape, self.clients) {
             let rate = flow.own_rate.map(Rate::constant).or_else(|| self.rate.clone());
             let schedule = match (&self.shape.recording, rate.filter(|rate| !rate.is_zero())) {
@@ -244,8 +244,14 @@ impl Plan {
                 (None, Some(rate)) => Some(Schedule::new(&rate, self.warm_up, self.duration)),
                 (None, None) => None,
             };
+            // With a total, the run ends when the other clients have sent it.
+            let is_background = flow.series == BYSTANDER && self.total != u64::MAX;
+            let schedule = schedule.map(|schedule| schedule.at_most(self.total));
+            if let Some(schedule) = schedule.as_ref().filter(|_| !is_background) {
+                scheduled = scheduled.max(schedule.end().saturating_sub(self.warm_up));
+            }
             let pacer = match schedule {
-                Some(schedule) => Pacer::open(schedule.at_most(self.total), begin, flow.clients),
+                Some(schedule) => Pacer::open(schedule, begin, flow.clients),
                 None => Pacer::closed(measured_from + self.duration, self.total),
             };
             let (runtime, connections) =
@@ -258,9 +264,7 @@ impl Plan {
                 let abuses =
                     (misusing.is_some() && flow.series == BYSTANDER).then(|| (self.abuses.clone(), self.duration));
                 let own = number;
-                // With a total, the run ends when the other clients have sent it.
-                let tasks =
-                    if flow.series == BYSTANDER && self.total != u64::MAX { &mut background } else { &mut clients };
+                let tasks = if is_background { &mut background } else { &mut clients };
                 let expected = counts_events.then(|| Arc::clone(&expected));
                 let target = Arc::clone(&shared_target);
                 let task = async move {
@@ -329,7 +333,8 @@ impl Plan {
         if let Some(misusing) = misusing {
             misusing.await.context("the abuse panicked")?.context("the abuse")?;
         }
-        let elapsed = measured_from.elapsed().as_secs_f64();
+        // A rate counts the pause after the last request too.
+        let elapsed = measured_from.elapsed().max(scheduled).as_secs_f64();
         if counts_events {
             self.wait_for_events(&expected, &meter, clock).await;
         } else if watchers.is_some() {

@@ -32,6 +32,11 @@ impl Rate {
         self.0.iter().all(|step| step.from == self.0[0].from && step.to == step.from)
     }
 
+    /// Describes the rate for people, who would read the steps `2,500/s` as one number.
+    pub fn describe(&self) -> String {
+        self.to_string().replace(',', "/s, then ")
+    }
+
     /// Returns true if the rate is always zero.
     pub fn is_zero(&self) -> bool {
         self.0.iter().all(|step| step.from == 0.0 && step.to == 0.0)
@@ -66,6 +71,9 @@ impl FromStr for Rate {
             Some((from, to)) => Ok(Step { from: number(from)?, to: number(to)? }),
             None => number(text).map(|rate| Step { from: rate, to: rate }),
         };
+        if text.split(',').skip(1).any(|step| matches!(step.as_bytes(), [b'0', b'0'..=b'9', ..])) {
+            return Err(format!("{text} is no rate; commas separate steps, so write 1000/s for a thousand"));
+        }
         text.split(',').map(step).collect::<Result<_, String>>().map(Rate)
     }
 }
@@ -75,6 +83,7 @@ impl FromStr for Rate {
 pub struct Schedule {
     times: Times,
     total: u64,
+    end: Duration,
 }
 
 #[derive(Clone, Debug)]
@@ -121,13 +130,17 @@ impl Schedule {
         for step in &rate.0 {
             add(*step, run.as_secs_f64() / rate.0.len() as f64);
         }
-        Schedule { times: Times::Rate(parts), total: before.round() as u64 }
+        Schedule { times: Times::Rate(parts), total: before.round() as u64, end: warm_up + run }
     }
 
     /// Creates a schedule from times in ascending order.
     pub fn at_times(times: impl Iterator<Item = Duration>) -> Schedule {
         let times: Arc<[Duration]> = times.collect();
-        Schedule { total: times.len() as u64, times: Times::Each(times) }
+        Schedule {
+            total: times.len() as u64,
+            end: times.last().copied().unwrap_or_default(),
+            times: Times::Each(times),
+        }
     }
 
     /// Returns the total number of requests.
@@ -137,7 +150,12 @@ impl Schedule {
 
     /// Limits the schedule to `total` requests.
     pub fn at_most(self, total: u64) -> Schedule {
-        Schedule { total: self.total.min(total), ..self }
+        if total < self.total { Schedule { total, end: self.at(total), ..self } } else { self }
+    }
+
+    /// Returns the time that the schedule covers. It includes the pause after the last request.
+    pub fn end(&self) -> Duration {
+        self.end
     }
 
     /// Returns how many requests are due after this time.
@@ -184,6 +202,20 @@ mod tests {
         assert_eq!(schedule.total(), 40);
         assert_eq!((schedule.at(0), schedule.at(1), schedule.at(39)), (Duration::ZERO, SECOND / 4, SECOND * 39 / 4));
         assert_eq!((schedule.due(Duration::ZERO), schedule.due(SECOND), schedule.due(SECOND * 99)), (1, 5, 40));
+    }
+
+    #[test]
+    fn a_schedule_lasts_beyond_its_last_request() {
+        assert_eq!(schedule("100,0", 1, 4).at_most(u64::MAX).end(), 5 * SECOND);
+        assert_eq!(schedule("2/s", 0, 1000).at_most(4).end(), 2 * SECOND);
+    }
+
+    #[test]
+    fn a_thousands_separator_is_refused_or_shown_as_steps() {
+        assert!("1,000/s".parse::<Rate>().is_err_and(|error| error.contains("write 1000/s")));
+        let described = |rate: &str| rate.parse::<Rate>().expect(rate).describe();
+        assert_eq!(described("2,500/s"), "2/s, then 500/s");
+        assert_eq!(described("1,0,0.5"), "1/s, then 0/s, then 0.5/s");
     }
 
     #[test]
