@@ -7,6 +7,7 @@
 use std::{hash::BuildHasher as _, time::Duration};
 
 use foldhash::{HashMap, quality::RandomState};
+use serde::{Deserialize, Serialize};
 
 use crate::{ClientName, Rpc};
 
@@ -89,7 +90,7 @@ pub struct RowRefusal {
 }
 
 /// A histogram of latencies, in powers of two of microseconds.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LatencyHistogram([u32; 24]);
 
 /// All rows, and the sums of replaced rows.
@@ -327,7 +328,9 @@ impl LatencyHistogram {
         *bucket = bucket.saturating_add(1);
     }
 
-    fn with(&self, other: &LatencyHistogram) -> LatencyHistogram {
+    /// Returns the sum of two histograms.
+    #[must_use]
+    pub fn with(&self, other: &LatencyHistogram) -> LatencyHistogram {
         LatencyHistogram(std::array::from_fn(|bucket| self.0[bucket].saturating_add(other.0[bucket])))
     }
 

@@ -8,6 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use forebay_policies::accounting::LatencyHistogram;
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -48,6 +49,8 @@ struct Row {
     sums: Sums,
     p50_micros: Option<u64>,
     p99_micros: Option<u64>,
+    /// Missing if the gateway is too old.
+    latency_buckets: Option<LatencyHistogram>,
     /// The rule or quota of the latest refusal.
     refused_by: Option<String>,
     retry_after_millis: Option<u64>,
@@ -162,6 +165,7 @@ fn top_table(top: &Top, arguments: &Arguments) -> Table {
         sums: top.other,
         p50_micros: None,
         p99_micros: None,
+        latency_buckets: None,
         refused_by: None,
         retry_after_millis: None,
     };
@@ -228,13 +232,25 @@ impl GroupBy {
                     other.sums.bytes += row.sums.bytes;
                     other.sums.queued += row.sums.queued;
                     other.sums.refused += row.sums.refused;
-                    // The latencies of the slowest row are used, because quantiles cannot be added.
-                    other.p50_micros = other.p50_micros.max(row.p50_micros);
-                    other.p99_micros = other.p99_micros.max(row.p99_micros);
+                    other.add_latencies(row);
                 }
             }
         }
         merged
+    }
+}
+
+impl Row {
+    fn add_latencies(&mut self, other: &Row) {
+        self.latency_buckets = self.latency_buckets.zip(other.latency_buckets).map(|(own, other)| own.with(&other));
+        (self.p50_micros, self.p99_micros) = match self.latency_buckets {
+            Some(buckets) => {
+                let micros = |share| buckets.quantile(share).map(|latency| latency.as_micros() as u64);
+                (micros(0.5), micros(0.99))
+            }
+            // Quantiles cannot be added, but the higher one is an upper bound.
+            None => (self.p50_micros.max(other.p50_micros), self.p99_micros.max(other.p99_micros)),
+        };
     }
 }
 
@@ -278,6 +294,18 @@ mod tests {
             assert!(lines[0].ends_with(",QUEUED,REFUSED,REFUSED BY,RETRY ms"), "{csv}");
             assert!(lines[1].ends_with(",0,,") && lines[2].ends_with(",7,writes,250"), "{csv}");
         }
+    }
+
+    #[test]
+    fn a_few_slow_requests_do_not_raise_the_median_of_a_merged_row() {
+        let mut top = answer();
+        for (row, bucket, requests) in [(1, 9, 100), (2, 19, 3)] {
+            let mut buckets = [0; 24];
+            buckets[bucket] = requests;
+            top.rows[row].latency_buckets = serde_json::from_value(buckets.as_slice().into()).unwrap();
+        }
+        let csv = top_table(&top, &Arguments::read(&["--by=client".to_owned()]).unwrap()).csv();
+        assert!(csv.lines().nth(2).unwrap().ends_with(",0.5,524.3,0,7"), "{csv}");
     }
 
     #[test]

@@ -45,6 +45,7 @@ impl AdmissionState {
             shown["rpc"] = row.rpc.name().into();
             shown["p50Micros"] = micros(0.5).into();
             shown["p99Micros"] = micros(0.99).into();
+            shown["latencyBuckets"] = json!(row.latency);
             let refusal = row.refusal.as_deref().filter(|_| row.last.refused > 0);
             shown["refusedBy"] = refusal.map(|refusal| refusal.by.as_str()).into();
             shown["retryAfterMillis"] = millis(refusal.and_then(|refusal| refusal.retry_after)).into();

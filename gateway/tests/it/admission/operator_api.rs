@@ -103,4 +103,6 @@ async fn the_wait_for_a_lock_is_not_shown_as_latency() {
         row.map(|row| !row["p99Micros"].is_null())
     };
     assert_eq!(["Lock", "Put"].map(has_latency), [Some(false), Some(true)], "{top}");
+    let buckets = top["rows"].as_array().unwrap().iter().flat_map(|row| row["latencyBuckets"].as_array().unwrap());
+    assert_eq!(buckets.filter_map(serde_json::Value::as_u64).sum::<u64>(), 1, "{top}");
 }
