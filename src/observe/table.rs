@@ -2,6 +2,7 @@
 
 use std::{borrow::Cow, fmt};
 
+use forebay_utl::gotext::is_printable;
 pub(crate) use forebay_utl::table::bytes;
 
 /// A table, printed with aligned columns or as CSV.
@@ -52,9 +53,9 @@ impl Table {
     }
 }
 
-/// Escapes control characters.
+/// Escapes a cell with control characters, or with invisible ones, such as those that reverse the text after them.
 pub(super) fn plain(cell: String) -> String {
-    if cell.chars().any(char::is_control) { cell.escape_default().to_string() } else { cell }
+    if cell.chars().all(is_printable) { cell } else { cell.escape_default().to_string() }
 }
 
 /// Columns with names and keys from outside. A spreadsheet must not read them as numbers either.
@@ -64,7 +65,10 @@ const NAMES: [&str; 5] = ["CLIENT", "KEY", "PREFIX", "RULE", "LEVEL"];
 /// text.
 fn text_for_spreadsheets(cell: &str, is_name: bool) -> Cow<'_, str> {
     let is_formula = cell.starts_with(['=', '+', '-', '@', '\t', '\r']) && (is_name || cell.parse::<f64>().is_err());
-    if is_formula { format!("'{cell}").into() } else { cell.into() }
+    // This includes dates and times.
+    let is_number = cell.starts_with(|c: char| c.is_ascii_digit() || c == '.')
+        && cell.chars().all(|c| c.is_ascii_digit() || ".,:/+-%eE ".contains(c));
+    if is_formula || is_name && is_number { format!("'{cell}").into() } else { cell.into() }
 }
 
 impl fmt::Display for Table {
@@ -101,5 +105,19 @@ mod tests {
         numbers.row(["\t=1".to_owned(), "7".to_owned()]);
         assert_eq!(numbers.csv(), "PREFIX,USED\n'+1,7\n\\t=1,7\n", "a key is no number");
         assert_eq!([0.0, 1023.0, 1536.0, 5e9].map(bytes), ["0B", "1023B", "1.5KiB", "4.7GiB"]);
+    }
+
+    #[test]
+    fn keys_that_look_like_numbers_stay_text() {
+        let mut table = Table::new(&["KEY", "BYTES"]);
+        for key in ["007", "1e5", "2027-01-08", "7up", "/1/"] {
+            table.row([key.to_owned(), "7".to_owned()]);
+        }
+        assert_eq!(table.csv_rows(), "'007,7\n'1e5,7\n'2027-01-08,7\n7up,7\n/1/,7\n");
+    }
+
+    #[test]
+    fn a_name_cannot_reverse_the_rest_of_its_line() {
+        assert_eq!(["a\u{202e}b", "grün हिंदी"].map(|name| plain(name.to_owned())), ["a\\u{202e}b", "grün हिंदी"]);
     }
 }

@@ -36,7 +36,8 @@ pub fn quote(bytes: &[u8]) -> String {
 }
 
 /// Returns true if Go's `strconv.IsPrint` does, except for characters that are newer than Go's version of Unicode.
-fn is_printable(c: char) -> bool {
+#[must_use]
+pub fn is_printable(c: char) -> bool {
     use GeneralCategoryGroup::{Other, Separator};
     matches!(c, ' '..='~') || !matches!(c.general_category_group(), Other | Separator)
 }
