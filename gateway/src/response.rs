@@ -21,7 +21,7 @@ use forebay_proto::{
 use http::{HeaderMap, header::CONTENT_LENGTH};
 use http_body_util::BodyExt as _;
 use prost::Message as _;
-use tonic::Status;
+use tonic::{Code, Status};
 
 use crate::{clock::upstream_timeout, request::call::CallFailure};
 
@@ -211,6 +211,11 @@ pub(crate) fn status_text(headers: &HeaderMap) -> String {
 pub(crate) fn is_unsupported_by_member(headers: &HeaderMap) -> bool {
     let status = status(headers);
     Error::NotSupportedForLearner.matches(&status) || status.message() == VERIFY_ONLY_KEY
+}
+
+/// Returns whether a status is grpc-go's error for a message that is too large.
+pub(crate) fn is_oversized(status: &Status) -> bool {
+    status.code() == Code::ResourceExhausted && status.message().starts_with("grpc: received message larger than max")
 }
 
 /// Returns whether a message of the health service says NOT_SERVING.

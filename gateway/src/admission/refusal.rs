@@ -184,6 +184,17 @@ impl RefusalReport {
             text: response::status_text(headers).into(),
         })
     }
+
+    /// Returns a report if the status refuses a request for its size, at this gateway or at the upstream. The client
+    /// gets etcd's error unchanged.
+    pub(super) fn of_oversized_request(status: &Status) -> Option<RefusalReport> {
+        (response::is_oversized(status) || Error::RequestTooLarge.matches(status)).then(|| RefusalReport {
+            rule: "max-request-bytes".into(),
+            reason: "message-size".into(),
+            retry_after: None,
+            text: status.message().into(),
+        })
+    }
 }
 
 /// Names the quota in the head of a response if a member has refused the call for one, and returns that refusal.

@@ -218,14 +218,26 @@ impl<S: Deref<Target = AdmissionState>> AdmittedCall<S> {
             CallFailure::Refused(status) => {
                 self.code = status.code();
                 self.is_unserved = Error::NoLeader.matches(status);
+                self.report = RefusalReport::of_oversized_request(status);
             }
             _ => {}
+        }
+    }
+
+    /// Records the error with which the body of the response has ended.
+    pub(super) fn record_body_error(&mut self, error: &BoxError) {
+        if let Some(CallFailure::Refused(status)) = error.downcast_ref() {
+            self.code = status.code();
+            self.report = RefusalReport::of_oversized_request(status);
         }
     }
 
     /// Records the status of the response. `fields` has its text.
     fn record_status(&mut self, code: Code, fields: &HeaderMap) {
         self.code = code;
+        if matches!(code, Code::InvalidArgument | Code::ResourceExhausted) && self.report.is_none() {
+            self.report = RefusalReport::of_oversized_request(&status(fields));
+        }
         // Some other methods succeed with any token.
         let checks_token = matches!(self.admitted.rpc, Rpc::Range | Rpc::Put | Rpc::DeleteRange | Rpc::Txn);
         let Some(token) = self.admitted.token else { return };
@@ -348,13 +360,17 @@ impl http_body::Body for SettlingBody {
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         let frame = std::task::ready!(Pin::new(&mut self.inner).poll_frame(cx));
-        if let (Some(Ok(frame)), Some(admitted_call)) = (&frame, &mut self.admitted_call) {
-            if let Some(data) = frame.data_ref() {
-                admitted_call.count_data(data);
-            } else if let Some(trailers) = frame.trailers_ref() {
-                admitted_call.trailers(trailers);
-                self.admitted_call = None;
+        match (&frame, &mut self.admitted_call) {
+            (Some(Ok(frame)), Some(admitted_call)) => {
+                if let Some(data) = frame.data_ref() {
+                    admitted_call.count_data(data);
+                } else if let Some(trailers) = frame.trailers_ref() {
+                    admitted_call.trailers(trailers);
+                    self.admitted_call = None;
+                }
             }
+            (Some(Err(error)), Some(admitted_call)) => admitted_call.record_body_error(error),
+            _ => {}
         }
         Poll::Ready(frame)
     }

@@ -41,7 +41,7 @@ use tonic::{Code, Status};
 use crate::{
     metrics::Metrics,
     request::call::{Call, CallFailure, Handler},
-    response::{is_overload, status_text},
+    response::{self, is_overload, is_oversized, status_text},
 };
 
 /// Pause before a client is told that its stream or call broke. It keeps the client from retrying in a tight loop.
@@ -121,7 +121,7 @@ fn of_status(method: &Method, headers: &HeaderMap) -> Option<SafeStatus> {
         }
         (Effect::Stream, Code::Internal | Code::Cancelled) => Some(unavailable(method, headers, "broken")),
         (Effect::Stream, Code::Unknown) if is_overload(headers) => Some(unavailable(method, headers, "overloaded")),
-        (Effect::Stream, Code::ResourceExhausted) if !status_text(headers).starts_with(OVERSIZED) => {
+        (Effect::Stream, Code::ResourceExhausted) if !is_oversized(&response::status(headers)) => {
             Some(unavailable(method, headers, "overloaded"))
         }
         (Effect::Stream, Code::Unavailable) if method.is_keep_alive() => {
@@ -130,9 +130,6 @@ fn of_status(method: &Method, headers: &HeaderMap) -> Option<SafeStatus> {
         _ => None,
     }
 }
-
-/// The beginning of grpc-go's error for a message that is too large.
-const OVERSIZED: &str = "grpc: received message larger than max";
 
 fn never_sent() -> Status {
     Status::unavailable(NEVER_SENT)

@@ -139,6 +139,8 @@ impl Store {
                 Ok(asked) => grpc::reply_message(&self.range(&asked)),
                 Err(error) => grpc::refuse(tonic::Status::internal(format!("unmarshalling: {error}"))),
             },
+            // etcd's default limit.
+            PUT if message.len() > 3 << 19 => grpc::refuse(tonic::Status::from(forebay_proto::Error::RequestTooLarge)),
             PUT if PutRequest::decode(message).is_ok_and(|put| put.key.starts_with(b"/denied/")) => {
                 grpc::refuse(tonic::Status::from(forebay_proto::Error::PermissionDenied))
             }

@@ -310,6 +310,7 @@ async fn b44_an_oversized_message_is_refused_before_it_is_forwarded() {
     writer.send(vec![7; 101]).await;
     assert_eq!(reader.next().await, None);
     assert_eq!(reader.status(), (8, "grpc: received message larger than max (101 vs. 100)".into()));
+    assert_eq!(setup.metric("forebay_admission_refused_total", &[]), 2.0);
 }
 
 #[tokio::test(start_paused = true)]

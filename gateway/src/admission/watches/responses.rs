@@ -115,7 +115,11 @@ impl http_body::Body for WatchResponseBody {
                         return Poll::Ready(Some(Ok(frame)));
                     }
                 },
-                other => return Poll::Ready(other),
+                Some(Err(error)) => {
+                    this.admitted_call.record_body_error(&error);
+                    return Poll::Ready(Some(Err(error)));
+                }
+                None => return Poll::Ready(None),
             }
         }
         let data = this.take();

@@ -25,6 +25,7 @@ async fn an_oversized_message_is_refused_before_it_is_buffered() {
         let text = format!("grpc: received message larger than max ({len} vs. {MAX_MESSAGE_BYTES})");
         assert_eq!(answer.expect(path).status(), (EXHAUSTED, text), "{path}");
     }
+    assert_eq!(setup.metric_of("forebay_admission_refused_total", "max-request-bytes"), 3.0);
     setup
         .call(from("10.0.0.1", request(PUT, PutRequest { key: "k".into(), ..Default::default() }.encode_to_vec())))
         .await;

@@ -71,6 +71,21 @@ async fn a_refusal_is_the_same_in_the_response_the_tap_and_the_metrics() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_request_that_is_too_large_for_the_upstream_counts_as_refused() {
+    let setup = Setup::new(Store::default(), policy(POLICY));
+    let mut tap = page(&setup.gateway, "tap").await;
+    assert_eq!(setup.call(put("/denied/a", 1)).await.status().0, 7);
+    assert_eq!(line(&mut tap).await["refused"], Value::Null, "other errors of the upstream are no refusals");
+    let (_, text) = setup.call(from("10.0.0.1", put("a", 1_700_000))).await.status();
+    assert_eq!(text, "etcdserver: request is too large");
+    let shown = line(&mut tap).await;
+    assert_eq!(shown["client"], "ip=10.0.0.1");
+    let refused = json!({"by": "max-request-bytes", "reason": "message-size", "retryAfterMillis": null, "error": text});
+    assert_eq!(shown["refused"], refused);
+    assert_eq!(setup.metric_of("forebay_admission_refused_total", "max-request-bytes"), 1.0);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_txn_of_many_short_compares_needs_memory_for_each() {
     // The gateway has 64 MiB. It keeps about 64 bytes for a compare of two.
     let setup = Setup::new(Store::new(0, 0, Duration::from_secs(1)), Policy::builtin());
