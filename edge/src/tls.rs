@@ -81,7 +81,8 @@ fn with_advice(error: io::Error) -> io::Error {
              send its intermediate certificates"
         }
         Some(E::InvalidCertificate(CertificateError::BadSignature)) => {
-            "the signature was made with a different key, or with an unsupported RSA key of less than 2048 bits"
+            "the signature was made with a different key, such as that of another CA with the same name, or with an \
+             unsupported RSA key of less than 2048 bits"
         }
         Some(E::InvalidCertificate(CertificateError::Other(other))) if other.0.is::<trust::UnusableAuthority>() => {
             trust::UnusableAuthority::TEXT

@@ -18,7 +18,21 @@ use super::{
 };
 
 fn read(path: &Path) -> Result<Vec<u8>, Error> {
-    fs::read(path).map_err(|error| Error::Read { path: path.to_owned(), error })
+    fs::read(path).map(|bytes| separate_sections(&bytes)).map_err(|error| Error::Read { path: path.to_owned(), error })
+}
+
+/// Begins each section on a line of its own. `cat` joins files that lack a final newline, and keeps their byte order
+/// marks. The parser would skip such a section without an error.
+fn separate_sections(bytes: &[u8]) -> Vec<u8> {
+    let mut separated = Vec::with_capacity(bytes.len());
+    for (at, byte) in bytes.iter().enumerate() {
+        let (before, rest) = bytes.split_at(at);
+        if rest.starts_with(b"-----BEGIN ") && (before.ends_with(b"-----") || before.ends_with("\u{feff}".as_bytes())) {
+            separated.push(b'\n');
+        }
+        separated.push(*byte);
+    }
+    separated
 }
 
 pub(super) fn unusable(path: &Path, what: &'static str, reason: impl ToString) -> Error {

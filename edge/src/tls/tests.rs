@@ -495,3 +495,18 @@ fn files_that_cannot_be_used_are_named() {
         text(ServerOptions { revoked, verify: ClientVerification::Authorities(ours.ca()), ..ServerOptions::new(pair) });
     assert_eq!(text, "DIR/server.key holds no revocation list in PEM, but PRIVATE KEY");
 }
+
+#[test]
+fn every_certificate_of_files_that_were_joined_is_read() {
+    let dir = tempfile::tempdir().unwrap();
+    let paths = ["old", "new"].map(|name| Authority::new_in(dir.path(), name).ca());
+    let both = paths.each_ref().map(|path| certificates::certificates(path).unwrap()).concat();
+    let [old, new] = paths.map(|path| fs::read_to_string(path).unwrap());
+    let read = |text: String| {
+        fs::write(dir.path().join("both.pem"), text).unwrap();
+        certificates::certificates(&dir.path().join("both.pem")).unwrap()
+    };
+    assert_eq!(read(format!("{}{new}", old.trim_end())), both);
+    assert_eq!(read(format!("\u{feff}{old}\u{feff}{new}")), both);
+    assert_eq!(read(format!("{old}# {new}")), both[..1], "a certificate that is commented out stays out");
+}
