@@ -109,6 +109,24 @@ async fn a_peer_certificate_that_was_renewed_by_another_ca_is_reported_while_raf
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_member_that_has_moved_without_an_update_is_reported() {
+    let dir = tempfile::tempdir().unwrap();
+    let ours = Authority::new_in(dir.path(), "ours");
+    let cluster = ["m1", "m2"].map(|name| (name.to_owned(), free_port()));
+    for (name, _) in &cluster {
+        ours.sign(name, &CertificateSpec::good(""));
+    }
+    let mut members = cluster.each_ref().map(|(name, port)| member(dir.path(), &ours, name, &cluster, *port));
+    members.iter_mut().for_each(Role::ready);
+    let [stayed, moved] = members;
+    drop(moved);
+    let _moved = member(dir.path(), &ours, "m2", &cluster, free_port());
+
+    let is_reported = |findings: &str| findings.contains("cannot open new connections to member");
+    eventually("a finding", &stayed, "/forebay/v1/doctor", "", is_reported).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn the_doctor_finds_members_with_different_keys_for_tokens() {
     for (keys, is_reported) in [(["a", "b"], true), (["a", "a"], false)] {
         let dir = tempfile::tempdir().unwrap();

@@ -41,7 +41,7 @@ impl PeerMetrics {
                 .buckets(exponential_buckets(0.0001, 2.0, 16)?);
         let round_trip_seconds = HistogramVec::new(round_trip, &["To"])?;
         registry.register(Box::new(round_trip_seconds.clone()))?;
-        let help = "Probes in a row that the member has not answered, although its raft streams are open.";
+        let help = "Probes in a row that the member has not answered, although raft still reaches it.";
         let probes_failed = IntGaugeVec::new(Opts::new("forebay_server_peer_probes_failed", help), &["To"])?;
         registry.register(Box::new(probes_failed.clone()))?;
         Ok(PeerMetrics {

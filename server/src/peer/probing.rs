@@ -28,17 +28,23 @@ pub(super) fn response() -> String {
     format!("{{\"OK\":true,\"Now\":\"{}\"}}\n", format_time(SystemTime::now()))
 }
 
-/// Counts failed probes of a member whose streams are open. Raft goes on then, as after a wrong certificate was
-/// installed, but snapshots and the renewals of leases need new connections. Dropping this removes the metric.
+/// Counts failed probes of a member whose streams are open, or whose messages arrive. Raft goes on then, as after a
+/// wrong certificate was installed or the member has moved, but snapshots and the renewals of leases need new
+/// connections. Dropping this removes the metric.
 struct ProbeFailures<'l> {
     link: &'l Link,
     in_a_row: i64,
+    /// The bytes that had arrived from the member at the end of the last probe.
+    received_bytes: u64,
 }
 
 impl ProbeFailures<'_> {
     fn record(&mut self, began: Instant, error: Option<&ClientError>) {
+        let id = id_text(self.link.id);
+        let received_bytes = self.link.network.metrics.received_bytes.with_label_values(&[&id]).get();
+        let has_sent = std::mem::replace(&mut self.received_bytes, received_bytes) < received_bytes;
         let was_active = self.link.active_since().is_some_and(|since| since <= began);
-        let (error, id) = (error.filter(|_| was_active), id_text(self.link.id));
+        let error = error.filter(|_| was_active || has_sent);
         self.in_a_row = if error.is_some() { self.in_a_row + 1 } else { 0 };
         self.link.network.metrics.probes_failed.with_label_values(&[&id]).set(self.in_a_row);
         if let Some(error) = error.filter(|_| self.in_a_row == FAILURES_LOGGED) {
@@ -58,7 +64,7 @@ impl Drop for ProbeFailures<'_> {
 pub(super) async fn probe(link: Arc<Link>) {
     let mut ticks = tokio::time::interval(PROBE_INTERVAL);
     let mut next_warning = Instant::now();
-    let (mut has_answered, mut failures) = (false, ProbeFailures { link: &link, in_a_row: 0 });
+    let (mut has_answered, mut failures) = (false, ProbeFailures { link: &link, in_a_row: 0, received_bytes: 0 });
     loop {
         ticks.tick().await;
         let (began, sent_at) = (Instant::now(), SystemTime::now());

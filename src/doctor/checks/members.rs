@@ -154,7 +154,7 @@ fn failing_probes(facts: &Facts) -> Option<Finding> {
         let (labels, _) = probes.find(|(_, in_a_row)| *in_a_row >= 3.0)?;
         let evidence = format!(
             "{} cannot open new connections to member {}, so leases may expire; restart no member before that is \
-             mended. Its log has the reason, usually a peer certificate or a firewall",
+             mended. Its log has the reason, usually a peer certificate, a firewall, or a move without `member update`",
             endpoint.url,
             labels.get("To")
         );
