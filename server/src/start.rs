@@ -21,7 +21,7 @@ use forebay_keyspace::watch::Hub;
 use forebay_proto::raftpb::ConfState;
 use forebay_services::{db_values::DbValues, watch::WatchService};
 use forebay_storage::{
-    data_dir::{LockedDataDir, UnfinishedMarker, is_member_dir},
+    data_dir::{LockedDataDir, UnfinishedMarker, data_dir_below, is_member_dir},
     db::{self, Db},
     disk::{self, Disk, OsDisk},
     failpoint,
@@ -39,7 +39,7 @@ use crate::{
     auth::{Auth, Passwords, Tokens},
     backend::{self, Backend, BackendOp, files, state::StoredState},
     clock::Clock,
-    config::Config,
+    config::{Config, InitialState},
     maintenance::{
         auto_compaction,
         compactor::{self, Compactor},
@@ -377,6 +377,10 @@ fn open_files(config: &Config, memory: &MemoryLimit, disk: Arc<dyn Disk>) -> Res
     if marker.exists() {
         return Err(StartError::Unfinished(marker));
     }
+    let has_log = dir.has_log().map_err(raft::RaftError::Wal)?;
+    if config.initial_state == InitialState::New && !has_log && !config.snap_path().join("db").exists() {
+        check_for_data_below(&config.data_dir)?;
+    }
     let unused = config.default_wal_path();
     if config.wal_dir.as_deref().and_then(wal::written_at).is_some_and(|own| wal::written_at(&unused) > Some(own)) {
         return Err(StartError::NewerLog { log: config.wal_path(), unused });
@@ -384,7 +388,6 @@ fn open_files(config: &Config, memory: &MemoryLimit, disk: Arc<dyn Disk>) -> Res
     make_directory(&config.data_dir)?;
     make_directory(&config.snap_path())?;
     let options = db::Options { sync: !config.unsafe_no_fsync, disk, ..db::Options::default() };
-    let has_log = dir.has_log().map_err(raft::RaftError::Wal)?;
     let (db, state, log) = thread::scope(|scope| {
         let (send_applied, applied) = mpsc::channel();
         // This member makes a snapshot after half as many bytes, so its own log rarely reaches the limit.
@@ -402,6 +405,19 @@ fn open_files(config: &Config, memory: &MemoryLimit, disk: Arc<dyn Disk>) -> Res
         Ok::<_, StartError>((db, state, log))
     })?;
     Ok((dir, db, state, log))
+}
+
+/// Looks for signs that a member is about to found an empty cluster by mistake.
+fn check_for_data_below(data_dir: &Path) -> Result<(), StartError> {
+    // The manual restores a cluster into this directory.
+    let restored = data_dir.join("restored");
+    if UnfinishedMarker(&restored).path().exists() || restored.join("member").exists() {
+        return Err(StartError::RestoreBelow(restored));
+    }
+    if let Some(found) = data_dir_below(data_dir) {
+        tracing::warn!(found = %found.display(), "the member has no data, but a directory below has; check --data-dir");
+    }
+    Ok(())
 }
 
 /// Returns true if the member has never had any data, and is not the only one of its cluster.

@@ -244,7 +244,11 @@ async fn replace(
         added => added,
     };
     let added = retry_while_unavailable(add_member).await;
-    let added = added.with_context(|| format!("member add; {}", how_to_resume(old, &add)))?;
+    let first = match &added {
+        Err(status) if Error::Unhealthy.matches(status) => "start the other members that are down, and ",
+        _ => "",
+    };
+    let added = added.with_context(|| format!("member add; {first}{}", how_to_resume(old, &add)))?;
     let member_id = added.into_inner().member.context("the response contains no member")?.id;
     Ok((Identity { member_id, cluster_id }, add))
 }

@@ -38,6 +38,13 @@ pub fn is_member_dir(dir: &Path) -> bool {
     dir.join("snap/db").is_file() && !dir.join("member").exists()
 }
 
+/// Returns a data directory directly below `dir`. Debian's package of etcd, for example, keeps its data in
+/// `/var/lib/etcd/default`.
+#[must_use]
+pub fn data_dir_below(dir: &Path) -> Option<PathBuf> {
+    fs::read_dir(dir).ok()?.flatten().map(|entry| entry.path()).filter(|inner| inner.join("member").exists()).min()
+}
+
 /// A file in a data directory while a tool replaces its content. A member does not start on such a directory, because
 /// it would take the incomplete files for those of a new cluster.
 #[derive(Debug)]

@@ -86,6 +86,11 @@ pub fn must_be_whole(path: &Path, wal_dir: Option<&Path>, wait: Duration) -> Res
     check(path, wal_dir, wait).into_iter().try_for_each(|check| check.found.map(drop))
 }
 
+/// Returns true if a log can be read, and its member has neither voted nor received an entry.
+pub(crate) fn is_log_unused(dir: &Path) -> bool {
+    log(dir).is_ok_and(|log| log.last == 0 && log.state.term() == 0 && log.torn.is_none())
+}
+
 fn digest(path: &Path) -> Result<String> {
     let (len, expected) = files::digest(path)?;
     // A shorter file is no db file at all, which the check of the pages reports.

@@ -15,7 +15,7 @@ use std::{
 
 use forebay_proto::etcdserverpb::Metadata;
 use forebay_storage::{
-    data_dir::{LockedDataDir, UnfinishedMarker, is_member_dir},
+    data_dir::{LockedDataDir, UnfinishedMarker, data_dir_below, is_member_dir},
     db,
     disk::{Disk as _, OsDisk, create_dir_all_durably, directory_of, sync_dir_if_possible},
     schema,
@@ -76,20 +76,23 @@ impl Files {
                 "give the directory above it as --data-dir; nothing was changed",
             ));
         }
+        // An earlier heal has left this, and the member has not run since.
+        let lacks_db = files::db_path(&self.data_dir).try_exists().is_ok_and(|exists| !exists);
+        if lacks_db && !self.is_unfinished() && check::is_log_unused(&self.wal_dir()) {
+            return Ok(None);
+        }
         let wrong = check::check(&self.data_dir, Some(&self.wal_dir()), wait).into_iter().filter_map(|c| c.found.err());
         let (unseen, damage): (Vec<_>, Vec<_>) = wrong.partition(is_no_damage);
         unseen.into_iter().next().map_or_else(|| Ok(damage.into_iter().next()), Err)
     }
 
-    /// Returns a data directory directly below this one, if this one has no member. Debian's package of etcd, for
-    /// example, keeps its data in `/var/lib/etcd/default`.
+    /// Returns a data directory directly below this one, if this one has no member.
     #[must_use]
     pub fn data_dir_below(&self) -> Option<PathBuf> {
-        let has_member = |dir: &PathBuf| dir.join("member").exists();
-        if has_member(&self.data_dir) || self.is_unfinished() {
+        if self.data_dir.join("member").exists() || self.is_unfinished() {
             return None;
         }
-        fs::read_dir(&self.data_dir).ok()?.flatten().map(|entry| entry.path()).filter(has_member).min()
+        data_dir_below(&self.data_dir)
     }
 
     /// Reads the IDs of the member from its log. Returns `None` if no segment's metadata can be read.

@@ -91,6 +91,12 @@ pub enum StartError {
          directory. If you have replaced the data in another way, delete that file"
     )]
     Unfinished(PathBuf),
+    /// A restore is in this directory below the data directory, which has no data itself.
+    #[error(
+        "the member has no data, but {0} has a restore that did not finish or was not moved into place. Delete that \
+         directory, and restore again unless you want an empty cluster"
+    )]
+    RestoreBelow(PathBuf),
     /// The data directory has a newer log than `--wal-dir`. A restore without that flag leaves this.
     #[error(
         "{unused} has a newer log than --wal-dir {log}, by the times of the files. If a restore or heal wrote it, \

@@ -510,6 +510,21 @@ async fn a_member_does_not_start_on_the_directory_of_an_unfinished_restore() {
 }
 
 #[tokio::test]
+async fn a_member_founds_no_empty_cluster_above_a_restore() {
+    let dir = Arc::new(new_dir());
+    let start =
+        async || Node::try_on_disk(dir.clone(), Arc::new(OsDisk), |config| config.data_dir = dir.path().into()).await;
+    for name in ["forebay-unfinished", "member"] {
+        let left = dir.path().join("restored").join(name);
+        std::fs::create_dir_all(&left).unwrap();
+        let error = start().await.err().expect("the directory is refused").to_string();
+        assert!(error.contains("restore again"), "{error}");
+        std::fs::remove_dir(left).unwrap();
+    }
+    start().await.expect("an empty directory is no restore");
+}
+
+#[tokio::test]
 async fn a_single_member_without_its_log_starts_only_by_force_and_then_with_any_id() {
     let dir = Arc::new(new_dir());
     let start = async |force_new_cluster: bool, token: &str| {
