@@ -24,13 +24,17 @@ fn read(path: &Path) -> Result<Vec<u8>, Error> {
 /// Begins each section on a line of its own. `cat` joins files that lack a final newline, and keeps their byte order
 /// marks. The parser would skip such a section without an error.
 fn separate_sections(bytes: &[u8]) -> Vec<u8> {
+    const BEGIN: &[u8] = b"-----BEGIN ";
     let mut separated = Vec::with_capacity(bytes.len());
-    for (at, byte) in bytes.iter().enumerate() {
-        let (before, rest) = bytes.split_at(at);
-        if rest.starts_with(b"-----BEGIN ") && (before.ends_with(b"-----") || before.ends_with("\u{feff}".as_bytes())) {
+    for line in bytes.split_inclusive(|byte| matches!(byte, b'\n' | b'\r')) {
+        let begin = line.windows(BEGIN.len()).position(|window| window == BEGIN).unwrap_or(0);
+        let (before, rest) = line.split_at(begin);
+        separated.extend(before);
+        // Other text before a section makes it a comment.
+        if before == "\u{feff}".as_bytes() || before.starts_with(b"-----END ") && !before.contains(&b'#') {
             separated.push(b'\n');
         }
-        separated.push(*byte);
+        separated.extend(rest);
     }
     separated
 }

@@ -508,5 +508,8 @@ fn every_certificate_of_files_that_were_joined_is_read() {
     };
     assert_eq!(read(format!("{}{new}", old.trim_end())), both);
     assert_eq!(read(format!("\u{feff}{old}\u{feff}{new}")), both);
-    assert_eq!(read(format!("{old}# {new}")), both[..1], "a certificate that is commented out stays out");
+    assert_eq!(read(format!("{}\u{feff}{new}", old.trim_end())), both);
+    for text in [format!("{old}# {new}"), format!("{old}# \u{feff}{new}"), format!("{}# {new}", old.trim_end())] {
+        assert_eq!(read(text), both[..1], "a certificate that is commented out stays out");
+    }
 }
