@@ -377,10 +377,6 @@ fn open_files(config: &Config, memory: &MemoryLimit, disk: Arc<dyn Disk>) -> Res
     if marker.exists() {
         return Err(StartError::Unfinished(marker));
     }
-    let has_log = dir.has_log().map_err(raft::RaftError::Wal)?;
-    if config.initial_state == InitialState::New && !has_log && !config.snap_path().join("db").exists() {
-        check_for_data_below(&config.data_dir)?;
-    }
     let unused = config.default_wal_path();
     if config.wal_dir.as_deref().and_then(wal::written_at).is_some_and(|own| wal::written_at(&unused) > Some(own)) {
         return Err(StartError::NewerLog { log: config.wal_path(), unused });
@@ -388,6 +384,7 @@ fn open_files(config: &Config, memory: &MemoryLimit, disk: Arc<dyn Disk>) -> Res
     make_directory(&config.data_dir)?;
     make_directory(&config.snap_path())?;
     let options = db::Options { sync: !config.unsafe_no_fsync, disk, ..db::Options::default() };
+    let has_log = dir.has_log().map_err(raft::RaftError::Wal)?;
     let (db, state, log) = thread::scope(|scope| {
         let (send_applied, applied) = mpsc::channel();
         // This member makes a snapshot after half as many bytes, so its own log rarely reaches the limit.
@@ -404,6 +401,9 @@ fn open_files(config: &Config, memory: &MemoryLimit, disk: Arc<dyn Disk>) -> Res
         let log = log.map(|log| log.join().expect("a log is opened without a panic")).transpose()?;
         Ok::<_, StartError>((db, state, log))
     })?;
+    if config.initial_state == InitialState::New && !has_log && state.applied.index == 0 {
+        check_for_data_below(&config.data_dir)?;
+    }
     Ok((dir, db, state, log))
 }
 
@@ -411,7 +411,10 @@ fn open_files(config: &Config, memory: &MemoryLimit, disk: Arc<dyn Disk>) -> Res
 fn check_for_data_below(data_dir: &Path) -> Result<(), StartError> {
     // The manual restores a cluster into this directory.
     let restored = data_dir.join("restored");
-    if UnfinishedMarker(&restored).path().exists() || restored.join("member").exists() {
+    if UnfinishedMarker(&restored).path().exists() {
+        return Err(StartError::UnfinishedRestoreBelow(restored));
+    }
+    if restored.join("member").exists() {
         return Err(StartError::RestoreBelow(restored));
     }
     if let Some(found) = data_dir_below(data_dir) {

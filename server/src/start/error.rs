@@ -91,10 +91,15 @@ pub enum StartError {
          directory. If you have replaced the data in another way, delete that file"
     )]
     Unfinished(PathBuf),
-    /// A restore is in this directory below the data directory, which has no data itself.
+    /// An incomplete restore is in this directory below the data directory, which has no data itself.
     #[error(
-        "the member has no data, but {0} has a restore that did not finish or was not moved into place. Delete that \
-         directory, and restore again unless you want an empty cluster"
+        "the member has no data, and the restore into {0} did not finish. Delete that directory, and restore again"
+    )]
+    UnfinishedRestoreBelow(PathBuf),
+    /// Like [`StartError::UnfinishedRestoreBelow`], for a complete one. A member may have run on it.
+    #[error(
+        "the member has no data, but {0} has. Give that as --data-dir, or replace the data directory's `member` with \
+         the one in it. For an empty cluster, move {0} away"
     )]
     RestoreBelow(PathBuf),
     /// The data directory has a newer log than `--wal-dir`. A restore without that flag leaves this.

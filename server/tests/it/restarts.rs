@@ -514,11 +514,12 @@ async fn a_member_founds_no_empty_cluster_above_a_restore() {
     let dir = Arc::new(new_dir());
     let start =
         async || Node::try_on_disk(dir.clone(), Arc::new(OsDisk), |config| config.data_dir = dir.path().into()).await;
-    for name in ["forebay-unfinished", "member"] {
+    // The second start finds the empty db file of the first.
+    for (name, advice) in [("forebay-unfinished", "restore again"), ("member", "Give that as --data-dir")] {
         let left = dir.path().join("restored").join(name);
         std::fs::create_dir_all(&left).unwrap();
         let error = start().await.err().expect("the directory is refused").to_string();
-        assert!(error.contains("restore again"), "{error}");
+        assert!(error.contains(advice), "{error}");
         std::fs::remove_dir(left).unwrap();
     }
     start().await.expect("an empty directory is no restore");
