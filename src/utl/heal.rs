@@ -98,6 +98,10 @@ pub(super) fn run(args: &[String], out: Out<'_>) -> CommandResult {
     }
     files.check_member_dir()?;
     files.check_wal_dir()?;
+    if !settings.force && files.is_healed() {
+        let problem = Problem::new(format!("{} is healed already, and gets its data at the start", settings.data_dir));
+        return Err(Failure::Failed(problem.hint("start the member, or use --force to replace it again")));
+    }
     match files.damage(settings.timeout.to_std())? {
         Some(damage) => writeln!(out, "damaged: {damage}")?,
         None if settings.force => {}

@@ -76,14 +76,16 @@ impl Files {
                 "give the directory above it as --data-dir; nothing was changed",
             ));
         }
-        // An earlier heal has left this, and the member has not run since.
-        let lacks_db = files::db_path(&self.data_dir).try_exists().is_ok_and(|exists| !exists);
-        if lacks_db && !self.is_unfinished() && check::is_log_unused(&self.wal_dir()) {
-            return Ok(None);
-        }
         let wrong = check::check(&self.data_dir, Some(&self.wal_dir()), wait).into_iter().filter_map(|c| c.found.err());
         let (unseen, damage): (Vec<_>, Vec<_>) = wrong.partition(is_no_damage);
         unseen.into_iter().next().map_or_else(|| Ok(damage.into_iter().next()), Err)
+    }
+
+    /// Returns true if the files are those of [`Files::begin_anew`], and their member has not run yet.
+    #[must_use]
+    pub fn is_healed(&self) -> bool {
+        let lacks_db = files::db_path(&self.data_dir).try_exists().is_ok_and(|exists| !exists);
+        lacks_db && !self.is_unfinished() && check::is_log_unused(&self.wal_dir())
     }
 
     /// Returns a data directory directly below this one, if this one has no member.

@@ -29,7 +29,7 @@ fn a_damaged_member_is_replaced_by_an_empty_one() {
     let path = db_path(&old.data_dir);
     let mut bytes = fs::read(&path).unwrap();
     fs::remove_file(&path).unwrap();
-    assert!(files.damage(WAIT).unwrap().is_some(), "the db file is lost");
+    assert!(!files.is_healed(), "the db file is lost");
     bytes[2 * PAGE..].fill(0xff);
     fs::write(&path, &bytes).unwrap();
     assert!(files.damage(WAIT).unwrap().is_some());
@@ -42,7 +42,7 @@ fn a_damaged_member_is_replaced_by_an_empty_one() {
     }
     assert_eq!(fs::read(old.data_dir.join("member.damaged/snap/db")).unwrap(), bytes, "nothing is thrown away");
     assert_eq!(files.identity(), Some(new));
-    assert!(files.damage(WAIT).unwrap().is_none(), "the new member needs no db file before its start");
+    assert!(files.is_healed());
     let checks = check::check(&old.data_dir, None, WAIT);
     let log = checks.iter().find(|check| check.what == "log").unwrap().found.as_ref().unwrap();
     assert!(log.starts_with("member beef of cluster ") && log.contains(" 0 entries up to index 0"), "{log}");
