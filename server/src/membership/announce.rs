@@ -26,7 +26,17 @@ pub(crate) async fn publish(member: &Member) -> Result<(), Status> {
         Attributes { name: member.config().name.clone(), client_urls: member.config().advertise_client_urls.clone() };
     let set = ClusterMemberAttrSetRequest { member_id: member.id(), member_attributes: Some(attributes) };
     let request = InternalRaftRequest { cluster_member_attr_set: Some(set), ..Default::default() };
-    while let Err(status) = member.announce(request.clone()).await {
+    loop {
+        let restored = member.0.raft.next_restore();
+        let status = tokio::select! {
+            announced = member.announce(request.clone()) => match announced {
+                Ok(_) => break,
+                Err(status) => status,
+            },
+            // The snapshot may contain the entry, which then gets no outcome. The member serves no client meanwhile, so
+            // propose again instead of waiting for the timeout.
+            () = restored => continue,
+        };
         // An invalid request would be refused again.
         if status.code() == Code::InvalidArgument {
             return Err(status);

@@ -248,6 +248,8 @@ impl Link {
                 Ok(()) => {
                     tracing::info!(remote_peer_id = label, index, "sent database snapshot");
                     link.network.metrics.snapshots_sent.with_label_values(&[&label]).inc();
+                    // Otherwise the pause of a member that restarts several times would grow to its limit.
+                    *link.snapshot_backoff.lock() = SnapshotBackoff::default();
                     true
                 }
                 Err(error) => {

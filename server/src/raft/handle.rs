@@ -10,7 +10,7 @@ use std::{
 };
 
 use forebay_proto::raftpb::{ConfChange, Message, MessageType};
-use tokio::sync::{oneshot, watch};
+use tokio::sync::{Notify, futures::Notified, oneshot, watch};
 
 use super::{
     backlog::Backlog,
@@ -248,6 +248,12 @@ impl RaftHandle {
         }
     }
 
+    /// Resolves when this member has installed a snapshot of the leader after this call. Proposals that the snapshot
+    /// covers get no outcome.
+    pub(crate) fn next_restore(&self) -> Notified<'_> {
+        self.shared.restored.notified()
+    }
+
     /// Resolves when the raft thread has ended, for any reason.
     pub fn stopped(&self) -> impl Future<Output = ()> + Send + use<> {
         let mut stopped = self.shared.stopped.subscribe();
@@ -287,6 +293,8 @@ pub(super) struct SharedRaftState {
     pub(super) backlog_size: BacklogSize,
     /// Set to true when the entries from before the start are applied, or when the thread ends.
     pub(super) replayed: watch::Sender<bool>,
+    /// Notified after each snapshot of the leader that is installed.
+    pub(super) restored: Notify,
     /// Set to true when the thread ends.
     pub(super) stopped: watch::Sender<bool>,
     pub(super) mailbox: Mailbox,
@@ -307,6 +315,7 @@ impl SharedRaftState {
             heartbeats: AtomicU64::default(),
             backlog_size: BacklogSize::default(),
             replayed: watch::Sender::default(),
+            restored: Notify::new(),
             stopped: watch::Sender::default(),
             mailbox: Mailbox::default(),
         }

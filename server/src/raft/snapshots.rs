@@ -187,6 +187,7 @@ impl<S: StateMachine, T: Transport> Driver<S, T> {
         self.wal.release_to(index);
         self.shared.applied.store(index, Ordering::Release);
         self.reads.answer(index);
+        self.shared.restored.notify_waiters();
         Ok(())
     }
 }

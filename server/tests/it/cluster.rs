@@ -12,7 +12,10 @@ use forebay_proto::{Error, etcdserverpb::*};
 use forebay_server::{Config, InitialState};
 use forebay_storage::disk::{Disk, OsDisk, sim::SimDisk};
 use http::{HeaderMap, HeaderValue};
-use tokio::{io::AsyncReadExt as _, net::TcpStream};
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::TcpStream,
+};
 
 use crate::support::{
     LIMIT, Node, StoppedNode, error, eventually, get, grant, leased, new_dir, put, refusal, watch_create, watching_all,
@@ -362,8 +365,9 @@ async fn a_member_catches_up_by_a_snapshot_although_one_of_its_urls_is_silent() 
     cluster.agree().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_new_url_ends_a_snapshot_that_hangs() {
+/// Starts a follower that needs a snapshot while its peer URL leads to a listener of the test. When `intercept` is done
+/// with that listener, the URL is corrected. Returns how long the start took.
+async fn start_with_intercepted_snapshots<T>(intercept: impl AsyncFnOnce(&tokio::net::TcpListener) -> T) -> Duration {
     let small = |config: &mut Config| (config.snapshot_count, config.snapshot_catchup_entries) = (10, 5);
     let mut cluster = Cluster::start(3, small).await;
     let place = (cluster.leader().await + 1) % 3;
@@ -371,25 +375,57 @@ async fn a_new_url_ends_a_snapshot_that_hangs() {
     let follower = cluster.nodes.remove(place).stopped().await;
     let node = &cluster.nodes[0];
     let move_to = async |url| node.member_update(MemberUpdateRequest { id, peer_ur_ls: vec![url] }).await.unwrap();
-    let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    move_to(format!("http://{}", silent.local_addr().unwrap())).await;
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    move_to(format!("http://{}", listener.local_addr().unwrap())).await;
     for n in 0..200 {
         node.put(put("k", &n.to_string())).await.unwrap();
     }
     let correct_url = async {
-        let hanging = loop {
-            let (mut connection, _) = silent.accept().await.unwrap();
-            let mut request = [0; 19];
-            if connection.read_exact(&mut request).await.is_ok() && request == *b"POST /raft/snapshot" {
-                break connection;
-            }
-        };
+        let kept = intercept(&listener).await;
         move_to(cluster.urls[place].clone()).await;
-        hanging
+        kept
     };
-    let (back, _hanging) = tokio::join!(follower.start(), correct_url);
+    let began = Instant::now();
+    let (back, _kept) = tokio::join!(follower.start(), correct_url);
+    let took = began.elapsed();
     cluster.nodes.push(back);
     cluster.agree().await;
+    took
+}
+
+/// Returns the next connection that brings a snapshot, and closes all others.
+async fn next_snapshot(listener: &tokio::net::TcpListener) -> TcpStream {
+    loop {
+        let (mut connection, _) = listener.accept().await.unwrap();
+        let mut request = [0; 19];
+        if connection.read_exact(&mut request).await.is_ok() && request == *b"POST /raft/snapshot" {
+            return connection;
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_url_ends_a_snapshot_that_hangs() {
+    let took = start_with_intercepted_snapshots(next_snapshot).await;
+    // The entry that announces the follower is a part of the second snapshot, so the follower never applies it.
+    assert!(took < Duration::from_secs(5), "the start has waited for the timeout of its announcement: {took:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_pause_after_a_failed_snapshot_does_not_grow_if_others_arrive() {
+    let took = start_with_intercepted_snapshots(async |listener| {
+        let mut accepted = Vec::new();
+        for _ in 0..9 {
+            drop(next_snapshot(listener).await);
+            let mut connection = next_snapshot(listener).await;
+            connection.write_all(b"HTTP/1.1 204 No Content\r\nconnection: close\r\n\r\n").await.unwrap();
+            accepted.push(connection);
+        }
+        accepted
+    })
+    .await;
+    // Pauses that double would take 21 seconds.
+    assert!(took < Duration::from_secs(15), "{took:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
