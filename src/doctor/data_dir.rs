@@ -24,6 +24,8 @@ pub(super) struct DataDir {
     pub(super) wal_dir: Option<PathBuf>,
     /// Why this is not a data directory.
     pub(super) missing: Option<String>,
+    /// True if `heal` has made the directory, and its member has not run yet.
+    pub(super) is_healed: bool,
     /// A path that the current user may not read.
     pub(super) forbidden: Option<PathBuf>,
     /// True if a process has the db file open.
@@ -57,6 +59,7 @@ pub(super) fn inspect(path: &Path, wal_dir: Option<&Path>) -> DataDir {
             found.forbidden = Some(db);
             return found;
         }
+        _ if check::is_healed(path, wal_dir) => found.is_healed = true,
         _ => {
             found.missing = Some(format!("{} does not exist", db.display()));
             return found;
@@ -73,6 +76,9 @@ pub(super) fn inspect(path: &Path, wal_dir: Option<&Path>) -> DataDir {
         }
     }
     found.free_bytes = OsDisk.space(path).ok().map(|space| space.free);
+    if found.is_healed {
+        return found;
+    }
     match Db::open(&db, Options { read_only: true, ..Options::default() }) {
         Ok(db) => match content(&db) {
             Ok(content) => found.db = Some(content),

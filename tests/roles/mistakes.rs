@@ -94,6 +94,14 @@ fn wrong_ports_and_directories_are_named_and_a_member_heals_through_a_gateway() 
     let healed = run(&format!("utl heal --force --data-dir=m2 --endpoints={peer},{gateway_url}")).unwrap();
     let how_to_resume = format!("--initial-advertise-peer-urls=http://127.0.0.1:{own_peer_port}\n");
     assert!(healed.contains(&how_to_resume) && healed.contains("now belongs to member"), "{healed}");
+
+    let advice = "gets its data from the leader when it is started";
+    let checked = run("utl check m2").unwrap();
+    assert!(checked.contains(advice), "{checked}");
+    // The doctor's exit status depends on the load of this machine.
+    let doctor = Command::new(program()).current_dir(&dir).args(["doctor", "--data-dir=m2"]).output().unwrap();
+    let found = String::from_utf8(doctor.stdout).unwrap();
+    assert!(found.lines().any(|line| line.starts_with("PASS") && line.contains("data-dir")), "{found}");
 }
 
 #[test]

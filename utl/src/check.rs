@@ -57,6 +57,7 @@ pub fn check(path: &Path, wal_dir: Option<&Path>, wait: Duration) -> Vec<Check> 
     }
     let (mut applied, mut membership) = (None, Membership::default());
     match files::open_read_only(&db_path, wait) {
+        Err(_) if is_healed(path, wal_dir) => look("pages", Ok(format!("none: {HEALED}"))),
         Err(error) => look("pages", Err(error)),
         Ok(db) => {
             look("pages", Ok(pages(&db)));
@@ -86,9 +87,20 @@ pub fn must_be_whole(path: &Path, wal_dir: Option<&Path>, wait: Duration) -> Res
     check(path, wal_dir, wait).into_iter().try_for_each(|check| check.found.map(drop))
 }
 
-/// Returns true if a log can be read, and its member has neither voted nor received an entry.
-pub(crate) fn is_log_unused(dir: &Path) -> bool {
-    log(dir).is_ok_and(|log| log.last == 0 && log.state.term() == 0 && log.torn.is_none())
+/// The description of a directory for which [`is_healed`] is true.
+pub const HEALED: &str = "the member is new, and gets its data from the leader when it is started";
+
+/// Returns true if a directory is as `heal` leaves it: it has no db file, and its member has neither voted nor received
+/// an entry.
+#[must_use]
+pub fn is_healed(data_dir: &Path, wal_dir: Option<&Path>) -> bool {
+    // An emptied segment reads like an unused log, but names no member.
+    let is_unused =
+        |log: Log| log.metadata.node_id() != 0 && log.last == 0 && log.state.term() == 0 && log.torn.is_none();
+    files::db_path(data_dir).try_exists().is_ok_and(|exists| !exists)
+        && data_dir.is_dir()
+        && !UnfinishedMarker(data_dir).path().exists()
+        && log(&wal_dir.map_or_else(|| files::wal_dir(data_dir), Path::to_owned)).is_ok_and(is_unused)
 }
 
 fn digest(path: &Path) -> Result<String> {

@@ -84,8 +84,7 @@ impl Files {
     /// Returns true if the files are those of [`Files::begin_anew`], and their member has not run yet.
     #[must_use]
     pub fn is_healed(&self) -> bool {
-        let lacks_db = files::db_path(&self.data_dir).try_exists().is_ok_and(|exists| !exists);
-        lacks_db && !self.is_unfinished() && check::is_log_unused(&self.wal_dir())
+        check::is_healed(&self.data_dir, self.wal_dir.as_deref())
     }
 
     /// Returns a data directory directly below this one, if this one has no member.

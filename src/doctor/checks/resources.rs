@@ -32,6 +32,9 @@ pub(super) fn data_dir(found: &DataDir) -> Vec<Finding> {
         return vec![skip("data-dir", evidence, format!("sudo forebay doctor --data-dir {path}{wal_flag}"))];
     }
     let mut findings = Vec::new();
+    if found.is_healed {
+        findings.push(pass("data-dir", format!("there is no db file yet: {}", forebay_utl::check::HEALED)));
+    }
     if found.is_in_use {
         findings.push(skip(
             "data-dir",

@@ -30,6 +30,7 @@ fn a_damaged_member_is_replaced_by_an_empty_one() {
     let mut bytes = fs::read(&path).unwrap();
     fs::remove_file(&path).unwrap();
     assert!(!files.is_healed(), "the db file is lost");
+    check::must_be_whole(&old.data_dir, None, WAIT).unwrap_err();
     bytes[2 * PAGE..].fill(0xff);
     fs::write(&path, &bytes).unwrap();
     assert!(files.damage(WAIT).unwrap().is_some());
@@ -43,9 +44,14 @@ fn a_damaged_member_is_replaced_by_an_empty_one() {
     assert_eq!(fs::read(old.data_dir.join("member.damaged/snap/db")).unwrap(), bytes, "nothing is thrown away");
     assert_eq!(files.identity(), Some(new));
     assert!(files.is_healed());
+    check::must_be_whole(&old.data_dir, None, WAIT).unwrap();
     let checks = check::check(&old.data_dir, None, WAIT);
     let log = checks.iter().find(|check| check.what == "log").unwrap().found.as_ref().unwrap();
     assert!(log.starts_with("member beef of cluster ") && log.contains(" 0 entries up to index 0"), "{log}");
+
+    fs::write(wal_dir(&old.data_dir).join("0000000000000000-0000000000000000.wal"), "").unwrap();
+    assert!(!files.is_healed(), "the log is lost");
+    check::must_be_whole(&old.data_dir, None, WAIT).unwrap_err();
 }
 
 #[test]
