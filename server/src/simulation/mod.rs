@@ -30,6 +30,7 @@ mod watchers;
 mod world;
 
 use std::{
+    io::{self, Write as _},
     panic::{AssertUnwindSafe, catch_unwind},
     sync::atomic::{AtomicU64, Ordering},
     time::{Duration, Instant},
@@ -208,12 +209,14 @@ fn damaged_disks_are_refused_and_members_replaced() {
 fn bugs_that_are_planted_are_found() {
     for bug in Bug::ALL {
         let finds = |seed| catch_unwind(AssertUnwindSafe(|| run(seed, Plan::with_bug(seed, bug)))).is_err();
-        // Few seeds find this bug. Beginning with one that is known to do so saves minutes.
-        let first = if matches!(bug, Bug::ForgottenCheckpoint) { 27 } else { 0 };
-        let seed = (first..first + 50)
-            .chain(0..first)
+        let known = bug.known_seed();
+        let seed = (known..known + 50)
+            .chain(0..known)
             .find(|seed| finds(*seed))
             .unwrap_or_else(|| panic!("nothing was found wrong with {bug:?}"));
-        println!("seed {seed} finds {bug:?}");
+        if seed != known {
+            // Unlike `println`, this is shown even if the test passes.
+            writeln!(io::stderr(), "to save time, change the known seed of {bug:?} from {known} to {seed}").unwrap();
+        }
     }
 }

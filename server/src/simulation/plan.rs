@@ -38,6 +38,17 @@ impl Bug {
         Bug::UncheckedStart,
         Bug::ForgottenCheckpoint,
     ];
+
+    /// Returns a seed that has found the bug before. A search can take minutes, because only one seed in a hundred
+    /// finds a forgotten checkpoint.
+    pub(super) fn known_seed(self) -> u64 {
+        match self {
+            Bug::DeposedRevoke => 1,
+            Bug::UncheckedStart => 2,
+            Bug::ForgottenCheckpoint => 14,
+            _ => 0,
+        }
+    }
 }
 
 #[derive(Debug, Clone)]
