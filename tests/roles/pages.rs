@@ -4,9 +4,8 @@ use std::path::Path;
 
 use forebay_edge::Body;
 use http::Request;
-use hyper_util::{client::legacy::Client, rt::TokioExecutor};
 
-use crate::role::Role;
+use crate::role::{Role, http2_client};
 
 /// Secrets that only clients know. Each is sent where a secret may appear.
 const PASSWORD: &str = "pa55word-0f-alice";
@@ -107,7 +106,7 @@ async fn series(role: &Role) -> usize {
 async fn labels_are_of_a_fixed_set_whatever_clients_ask() {
     let dir = tempfile::tempdir().unwrap();
     let roles = start(dir.path());
-    let grpc_client = Client::builder(TokioExecutor::new()).http2_only(true).build_http();
+    let grpc_client = http2_client();
     for role in &roles {
         let odd = async |from: usize| {
             for n in from..from + 150 {

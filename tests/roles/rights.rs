@@ -15,10 +15,7 @@ use futures::StreamExt as _;
 use http::{Request, StatusCode};
 use http_body::Frame;
 use http_body_util::StreamBody;
-use hyper_util::{
-    client::legacy::{Client, connect::HttpConnector},
-    rt::TokioExecutor,
-};
+use hyper_util::client::legacy::{Client, connect::HttpConnector};
 use prost::Message as _;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
@@ -27,7 +24,7 @@ use tokio::{
 use tonic::Code;
 
 use self::table::{BAD_TOKEN, CALLERS, EXPIRED, Row, TABLE};
-use crate::role::Role;
+use crate::role::{Role, http2_client};
 
 /// The timeout of every step.
 const LIMIT: Duration = Duration::from_secs(60);
@@ -178,11 +175,10 @@ async fn each_method_checks_permissions_on_every_access_path() {
     let refused = server.ask_with("/v3/maintenance/snapshot", &[("Authorization", &eve)], "{}").await;
     assert!(refused.contains(Error::PermissionDenied.message()), "{refused}");
 
-    let client = || Some(Client::builder(TokioExecutor::new()).http2_only(true).build_http());
     let ways = [
-        Access { name: "gRPC", port: server.port, grpc: client() },
+        Access { name: "gRPC", port: server.port, grpc: Some(http2_client()) },
         Access { name: "JSON", port: server.port, grpc: None },
-        Access { name: "gRPC through the gateway", port: gateway.port, grpc: client() },
+        Access { name: "gRPC through the gateway", port: gateway.port, grpc: Some(http2_client()) },
         Access { name: "JSON through the gateway", port: gateway.port, grpc: None },
     ];
     let (mut asked, mut wrong) = (0, Vec::new());

@@ -7,8 +7,12 @@ use std::{
     time::{Duration, Instant},
 };
 
-use forebay_edge::tls::Connector;
+use forebay_edge::{Body, tls::Connector};
 use forebay_loadtest::process::{KillOnDrop, cpu_of, free_address};
+use hyper_util::{
+    client::legacy::{Client, connect::HttpConnector},
+    rt::TokioExecutor,
+};
 use rustix::process::{Pid, Resource, Rlimit, Signal};
 use tokio::{
     io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _},
@@ -178,6 +182,14 @@ impl Role {
         let more: String = fields.iter().map(|(name, value)| format!("{name}: {value}\r\n")).collect();
         exchange(stream, &request(path, body).replacen("\r\n", &format!("\r\n{more}"), 1)).await
     }
+}
+
+/// Returns a client for HTTP/2 without TLS.
+pub fn http2_client() -> Client<HttpConnector, Body> {
+    let mut connector = HttpConnector::new();
+    // With Nagle's algorithm, each body would wait 40 ms for the acknowledgement of its head.
+    connector.set_nodelay(true);
+    Client::builder(TokioExecutor::new()).http2_only(true).build(connector)
 }
 
 /// Returns the flags for the only member of a new cluster.

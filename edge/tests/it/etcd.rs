@@ -58,7 +58,10 @@ pub struct ForwardingService {
 
 impl ForwardingService {
     pub fn to(etcd: &Etcd) -> ForwardingService {
-        let client = Client::builder(TokioExecutor::new()).http2_only(true).build_http();
+        let mut connector = HttpConnector::new();
+        // With Nagle's algorithm, each body would wait 40 ms for the acknowledgement of its head.
+        connector.set_nodelay(true);
+        let client = Client::builder(TokioExecutor::new()).http2_only(true).build(connector);
         ForwardingService { to: etcd.client.clone(), client }
     }
 }
