@@ -29,15 +29,17 @@ pub fn chromium() -> Option<PathBuf> {
 pub struct Page {
     browser: Child,
     socket: WebSocketStream<MaybeTlsStream<TcpStream>>,
+    /// The ID of the page's tab.
+    tab: Value,
     session: String,
     last_command_id: u64,
-    /// The page's console messages and uncaught exceptions.
+    /// Console messages, uncaught exceptions and violations of the content security policy.
     pub complaints: Vec<String>,
     _profile: TempDir,
 }
 
 /// The flags for a Chromium without a screen that contacts no other machine.
-pub fn flags() -> Vec<&'static str> {
+fn flags() -> Vec<&'static str> {
     let mut flags = vec!["--headless", "--disable-gpu", "--disable-quic", "--no-first-run", "--disable-sync"];
     flags.extend(["--disable-background-networking", "--disable-component-update"]);
     // As root, Chromium does not start with its sandbox.
@@ -48,7 +50,7 @@ pub fn flags() -> Vec<&'static str> {
 
 impl Page {
     /// Opens a page in a window of this size.
-    pub async fn open(chromium: &Path, (width, height): (u32, u32), is_dark: bool, url: &str) -> anyhow::Result<Page> {
+    pub async fn open(chromium: &Path, size: (u32, u32), is_dark: bool, url: &str) -> anyhow::Result<Page> {
         let profile = TempDir::with_prefix("conformance-browser-")?;
         let mut browser = Command::new(chromium)
             .args(flags())
@@ -68,44 +70,78 @@ impl Page {
         });
         let address = tokio::time::timeout(TIMEOUT, debug_url).await??.context("the browser listens nowhere")?;
         let (socket, _) = connect_async(address).await?;
-        let (session, complaints) = (String::new(), Vec::new());
-        let mut page = Page { browser, socket, session, last_command_id: 0, complaints, _profile: profile };
-        let created = page.call("Target.createTarget", json!({"url": "about:blank"})).await?;
-        let attached = json!({"targetId": created["targetId"], "flatten": true});
-        let attached = page.call("Target.attachToTarget", attached).await?;
-        attached["sessionId"].as_str().context("a session")?.clone_into(&mut page.session);
-        page.call("Runtime.enable", json!({})).await?;
-        page.call("Page.enable", json!({})).await?;
-        let size = json!({"width": width, "height": height, "deviceScaleFactor": 1, "mobile": width < 600});
-        page.call("Emulation.setDeviceMetricsOverride", size).await?;
-        let scheme = json!({"name": "prefers-color-scheme", "value": if is_dark { "dark" } else { "light" }});
-        page.call("Emulation.setEmulatedMedia", json!({"features": [scheme]})).await?;
-        page.call("Page.navigate", json!({"url": url})).await?;
+        let (tab, session, complaints) = (Value::Null, String::new(), Vec::new());
+        let mut page = Page { browser, socket, tab, session, last_command_id: 0, complaints, _profile: profile };
+        page.open_instead(size, is_dark, url).await?;
         Ok(page)
     }
 
-    async fn call(&mut self, method: &str, params: Value) -> anyhow::Result<Value> {
+    /// Closes the page, and opens another one in a new tab. That takes much less time than starting a browser.
+    pub async fn open_instead(&mut self, (width, height): (u32, u32), is_dark: bool, url: &str) -> anyhow::Result<()> {
+        self.session.clear();
+        if !self.tab.is_null() {
+            self.call("Target.closeTarget", json!({"targetId": self.tab})).await?;
+        }
+        self.tab = self.call("Target.createTarget", json!({"url": "about:blank"})).await?["targetId"].take();
+        let attached = self.call("Target.attachToTarget", json!({"targetId": self.tab, "flatten": true})).await?;
+        attached["sessionId"].as_str().context("a session")?.clone_into(&mut self.session);
+        for domain in ["Runtime", "Page", "Log"] {
+            self.call(&format!("{domain}.enable"), json!({})).await?;
+        }
+        let size = json!({"width": width, "height": height, "deviceScaleFactor": 1, "mobile": width < 600});
+        self.call("Emulation.setDeviceMetricsOverride", size).await?;
+        let scheme = json!({"name": "prefers-color-scheme", "value": if is_dark { "dark" } else { "light" }});
+        self.call("Emulation.setEmulatedMedia", json!({"features": [scheme]})).await?;
+        self.call("Page.navigate", json!({"url": url})).await.map(drop)
+    }
+
+    /// Runs the page's timers for this long without waiting for them. The page's clock then stands still.
+    pub async fn fast_forward(&mut self, time: Duration) -> anyhow::Result<()> {
+        let policy = json!({"policy": "pauseIfNetworkFetchesPending", "budget": time.as_millis()});
+        self.send("Emulation.setVirtualTimePolicy", policy).await?;
+        while self.next_message().await?["method"] != "Emulation.virtualTimeBudgetExpired" {}
+        Ok(())
+    }
+
+    /// Sends a command without waiting for its reply.
+    async fn send(&mut self, method: &str, params: Value) -> anyhow::Result<()> {
         self.last_command_id += 1;
         let mut command = json!({"id": self.last_command_id, "method": method, "params": params});
         if !self.session.is_empty() {
             command["sessionId"] = self.session.as_str().into();
         }
-        self.socket.send(Message::text(command.to_string())).await?;
+        Ok(self.socket.send(Message::text(command.to_string())).await?)
+    }
+
+    async fn call(&mut self, method: &str, params: Value) -> anyhow::Result<Value> {
+        self.send(method, params).await?;
         loop {
-            let next = tokio::time::timeout(TIMEOUT, self.socket.next()).await;
-            let Some(message) = next.with_context(|| method.to_owned())? else { bail!("the browser went away") };
-            let Message::Text(text) = message? else { continue };
-            let reply: Value = serde_json::from_str(&text)?;
-            match reply["method"].as_str() {
-                Some("Runtime.exceptionThrown" | "Runtime.consoleAPICalled") => {
-                    self.complaints.push(reply["params"].to_string());
-                }
-                _ if reply["id"] == self.last_command_id => {
-                    ensure!(reply.get("error").is_none(), "{method}: {}", reply["error"]);
-                    return Ok(reply["result"].clone());
-                }
-                _ => {}
+            let mut reply = self.next_message().await.with_context(|| method.to_owned())?;
+            if reply["id"] == self.last_command_id {
+                ensure!(reply.get("error").is_none(), "{method}: {}", reply["error"]);
+                return Ok(reply["result"].take());
             }
+        }
+    }
+
+    /// Returns the browser's next reply or event, and records it if it is a complaint.
+    async fn next_message(&mut self) -> anyhow::Result<Value> {
+        loop {
+            let Some(message) = tokio::time::timeout(TIMEOUT, self.socket.next()).await? else {
+                bail!("the browser went away")
+            };
+            let Message::Text(text) = message? else { continue };
+            let message: Value = serde_json::from_str(&text)?;
+            let is_complaint = match message["method"].as_str() {
+                Some("Runtime.exceptionThrown" | "Runtime.consoleAPICalled") => true,
+                // The page handles failed requests itself.
+                Some("Log.entryAdded") => message["params"]["entry"]["source"] != "network",
+                _ => false,
+            };
+            if is_complaint {
+                self.complaints.push(message["params"].to_string());
+            }
+            return Ok(message);
         }
     }
 

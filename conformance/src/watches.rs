@@ -4,12 +4,17 @@
 //! A watcher that is synced gets one message for each revision, so its messages are compared too. The message
 //! boundaries of a watcher that catches up depend on timing, so they are not compared.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
 
 use anyhow::Context as _;
 use forebay_proto::etcdserverpb as pb;
 use futures::future::join_all;
 use serde_json::{Value, json};
+use tokio::sync::OnceCell;
 
 use crate::{
     cases::requests::put,
@@ -84,9 +89,15 @@ fn step(generator: &mut Generator) -> Step {
 
 /// Runs the program of a seed. Returns the text of the failure, if there is one.
 pub async fn check(kind: TargetKind, seed: u64, length: usize) -> anyhow::Result<Option<String>> {
+    // The reference's record of a program is made once, for all targets.
+    type Record = Arc<OnceCell<Value>>;
+    static REFERENCES: Mutex<BTreeMap<(u64, usize), Record>> = Mutex::new(BTreeMap::new());
+    let record =
+        Arc::clone(REFERENCES.lock().expect("nothing panics under this lock").entry((seed, length)).or_default());
     let program = generate(seed, length);
-    let (reference, target) = tokio::join!(run(TargetKind::REFERENCE, &program), run(kind, &program));
-    let found = differences(&reference?, &target?);
+    let reference = record.get_or_try_init(|| run(TargetKind::REFERENCE, &program));
+    let (reference, target) = tokio::join!(reference, run(kind, &program));
+    let found = differences(reference?, &target?);
     Ok((!found.is_empty()).then(|| {
         let list: Vec<String> = found.iter().take(12).map(|difference| format!("\n  {difference}")).collect();
         format!(

@@ -1,10 +1,10 @@
 //! Tests the console in headless Chromium: its content, script errors, and HTML injection.
 
-use std::{fs, path::PathBuf, process::Command};
+use std::{fs, path::PathBuf, process::Command, time::Duration};
 
 use anyhow::{Context as _, ensure};
 use forebay_conformance::{
-    browser::{Page, chromium, flags},
+    browser::{Page, chromium},
     network::isolated,
     peers::{self, Missing},
     session,
@@ -12,7 +12,6 @@ use forebay_conformance::{
 };
 use forebay_loadtest::process::{Process, etcd_flags, free_address};
 use forebay_proto::etcdserverpb::{PutRequest, kv_client::KvClient};
-use tempfile::TempDir;
 
 use crate::harness::tests;
 
@@ -30,25 +29,16 @@ fn require_chromium() -> Result<PathBuf, Missing> {
     chromium().ok_or_else(|| Missing::optional("no chromium on the PATH; apt-get install chromium"))
 }
 
-/// Returns the DOM after some refreshes, and the browser's console messages.
-fn open(chromium: &PathBuf, url: &str, size: &str) -> anyhow::Result<(String, Vec<String>)> {
-    let profile = TempDir::with_prefix("conformance-console-")?;
-    let output = Command::new("timeout")
-        .arg("180")
-        .arg(chromium)
-        .args(flags())
-        .args(["--enable-logging=stderr", "--v=0"])
-        .args(["--virtual-time-budget=9000", "--dump-dom"])
-        .arg(format!("--window-size={size}"))
-        .arg(format!("--user-data-dir={}", profile.path().display()))
-        .arg(url)
-        .output()?;
-    ensure!(output.status.success(), "{url}: {}", String::from_utf8_lossy(&output.stderr));
-    let said = String::from_utf8_lossy(&output.stderr).into_owned();
-    // The browser's own pages log here too, for example that the network is slow.
-    let is_complaint = |line: &&str| line.contains("CONSOLE") && !line.contains(", source: chrome://");
-    let complaints = said.lines().filter(is_complaint).map(str::to_owned).collect();
-    Ok((String::from_utf8(output.stdout)?, complaints))
+const DESKTOP: (u32, u32) = (1280, 800);
+const PHONE: (u32, u32) = (400, 800);
+
+/// Opens a view, and returns its DOM after some refreshes. Fails if the browser complains.
+async fn render(page: &mut Page, url: &str, size: (u32, u32)) -> anyhow::Result<String> {
+    page.open_instead(size, false, url).await?;
+    page.fast_forward(Duration::from_secs(9)).await?;
+    let dom = page.eval("document.documentElement.outerHTML").await?;
+    ensure!(page.complaints.is_empty(), "{url} at {size:?}: {:#?}", page.complaints);
+    Ok(dom.as_str().context("a text")?.to_owned())
 }
 
 /// A Service as Kubernetes stores it.
@@ -76,6 +66,7 @@ async fn render_every_view() -> anyhow::Result<()> {
         kv.put(PutRequest { key: key.into(), value: value.into(), ..Default::default() }).await?;
     }
     let at = target.client;
+    let mut page = Page::open(chromium, DESKTOP, false, "about:blank").await?;
     for (view, wanted) in [
         ("", "99 % of unary calls within"),
         ("#clients", "requests × objects × size"),
@@ -89,16 +80,20 @@ async fn render_every_view() -> anyhow::Result<()> {
         ("#keys=/registry/services/specs/kube-system/kubedns", "<strong>Service</strong> v1, kube-system/kubedns"),
     ] {
         // Views with short names are also checked at the width of a phone.
-        for size in if view.len() < 9 { ["1280,800", "400,800"].as_slice() } else { &["1280,800"] } {
-            let (page, complaints) = open(chromium, &format!("http://{at}/console/{view}"), size)?;
-            ensure!(complaints.is_empty(), "{view} at {size}: {complaints:#?}");
-            ensure!(page.contains(wanted), "{view} at {size} does not show {wanted:?}:\n{page}");
-            ensure!(!page.contains("<img"), "{view} at {size}: a key became markup");
+        for &size in if view.len() < 9 { [DESKTOP, PHONE].as_slice() } else { &[DESKTOP] } {
+            let dom = render(&mut page, &format!("http://{at}/console/{view}"), size).await?;
+            ensure!(dom.contains(wanted), "{view} at {size:?} does not show {wanted:?}:\n{dom}");
+            ensure!(!dom.contains("<img"), "{view} at {size:?}: a key became markup");
         }
     }
     // A member's console has a different storage view than a gateway's.
-    let (page, complaints) = open(chromium, &format!("http://{}/console/#storage", target.member), "1280,800")?;
-    ensure!(complaints.is_empty() && page.contains("WAL fsyncs"), "{complaints:#?}\n{page}");
+    let dom = render(&mut page, &format!("http://{}/console/#storage", target.member), DESKTOP).await?;
+    ensure!(dom.contains("WAL fsyncs"), "{dom}");
+
+    // Check that complaints are recorded: the content security policy forbids this script.
+    page.eval("document.body.append(Object.assign(document.createElement('script'), {text: '1'}))").await?;
+    page.fast_forward(Duration::from_secs(1)).await?;
+    ensure!(page.complaints.iter().any(|said| said.contains("Content Security Policy")), "{:#?}", page.complaints);
     Ok(())
 }
 
@@ -121,7 +116,7 @@ async fn browse_keys() -> anyhow::Result<()> {
     for (key, value) in values.chain(empty) {
         kv.put(PutRequest { key: key.into(), value: value.into(), ..Default::default() }).await?;
     }
-    let mut page = Page::open(chromium, (1280, 800), false, &format!("http://{}/console/#keys", target.client)).await?;
+    let mut page = Page::open(chromium, DESKTOP, false, &format!("http://{}/console/#keys", target.client)).await?;
     shows(&mut page, r"\xef\xbb\xbf/").await?;
     page.eval("location.hash = 'keys=/json'").await?;
     shows(&mut page, "{\n  \"id\": 9007199254740993,\n  \"n\": [\n    1.10,\n    {}\n  ]\n}").await?;
@@ -190,7 +185,7 @@ async fn change_with_and_without_the_token() -> anyhow::Result<()> {
     let program = peers::forebay()?;
     let _up = Process::start(&program, &args, client, scratch.path().join("log"))?;
 
-    let mut page = Page::open(chromium, (1280, 800), false, &format!("http://{client}/console/#policy")).await?;
+    let mut page = Page::open(chromium, DESKTOP, false, &format!("http://{client}/console/#policy")).await?;
     // Without the token, the page shows no data and offers no changes.
     page.until("document.body?.innerText.includes('needs the admin token') === true").await?;
     ensure!(page.eval(&offers("enforce")).await? == false, "somebody without the token may change a rule");
@@ -230,7 +225,7 @@ async fn time_the_first_paint() -> anyhow::Result<()> {
     require(&[TargetKind::Server])?;
     let target = Target::start(TargetKind::Server, &[]).await?;
     let url = format!("http://{}/console/", target.client);
-    for (size, is_dark) in [((1280, 800), false), ((1280, 800), true), ((400, 800), false), ((400, 800), true)] {
+    for (size, is_dark) in [(DESKTOP, false), (DESKTOP, true), (PHONE, false), (PHONE, true)] {
         let mut fastest = f64::INFINITY;
         for _ in 0..3 {
             let mut page = Page::open(chromium, size, is_dark, &url).await?;
@@ -245,6 +240,9 @@ async fn time_the_first_paint() -> anyhow::Result<()> {
             assert_eq!(background, if is_dark { "rgb(17, 24, 27)" } else { "rgb(246, 248, 249)" });
             assert!(page.screenshot().await?.len() > 10_000, "there is something to be seen");
             assert!(page.complaints.is_empty(), "{:#?}", page.complaints);
+            if fastest < PAINT_MS {
+                break;
+            }
         }
         assert!(fastest < PAINT_MS, "{size:?}, dark: {is_dark}: first contentful paint after {fastest:.0} ms");
     }
