@@ -260,8 +260,9 @@ fn framed<E>(encode: impl FnOnce(&mut Vec<u8>) -> Result<(), E>) -> Result<Bytes
 async fn within<T>(timeout: Option<Duration>, answer: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
     match timeout {
         None => answer.await,
-        // The caller no longer waits, so the call must not begin and change data.
-        Some(Duration::ZERO) => Err(deadline_exceeded()),
+        // The caller no longer waits, so the call must not begin and change data. A timer would notice that only after
+        // a millisecond.
+        Some(timeout) if timeout < Duration::from_micros(1) => Err(deadline_exceeded()),
         Some(timeout) => tokio::time::timeout(timeout, answer).await.unwrap_or_else(|_| Err(deadline_exceeded())),
     }
 }

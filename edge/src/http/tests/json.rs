@@ -230,7 +230,7 @@ async fn a_timeout_of_the_caller_ends_the_call() {
         assert_eq!(metadata["grpc-timeout"], sent);
         assert!(started.elapsed() < Duration::from_secs(7201));
     }
-    for expired in ["-5S", "-1n"] {
+    for expired in ["-5S", "-1n", "1n"] {
         let answer = ask(&front, with_header(post("/v3/kv/compaction", "{}"), "grpc-timeout", expired)).await;
         assert_eq!(answer.status, 504, "{expired}");
         assert!(echo.calls.lock().unwrap().is_empty(), "a call that nobody waits for is not made");
