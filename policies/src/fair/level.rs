@@ -155,9 +155,10 @@ impl LevelState {
         self.waiting += 1;
     }
 
-    /// The queue that has received the least work, and the seats of its next request.
+    /// The queue that has received the least work, and the seats of its next request. Among equal ones, a queue without
+    /// running requests goes first, because only that one may take the last seats.
     pub fn next(&self) -> (u32, u32) {
-        let queue = self.active.iter().copied().min_by_key(|at| self.queues[*at as usize].start);
+        let queue = self.active.iter().copied().min_by_key(|at| (self.queues[*at as usize].start, self.runs(*at)));
         let at = queue.expect("invariant: a level with queued requests has an active queue");
         let next = self.queues[at as usize].next().expect("invariant: an active queue is not empty");
         (at, next.seats)

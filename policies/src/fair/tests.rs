@@ -160,6 +160,16 @@ fn the_last_seats_are_reserved_for_queues_without_any() {
 }
 
 #[test]
+fn a_new_flow_gets_a_last_seat_whichever_queues_of_a_flood_are_next() {
+    for (limit, seats) in (64..=80).flat_map(|limit| [(limit, 1), (limit, 3)]) {
+        let (now, mut scheduler) = (start(), Scheduler::new(&[level("a", 1)], limit));
+        (0..200).for_each(|_| _ = scheduler.enqueue(now, entry(0, 1, seats)));
+        let newcomer = queue(&mut scheduler, now, entry(0, 0x9e37_79b9_7f4a_7c15, 1));
+        assert_eq!(poll(&mut scheduler, now), [WakeOutcome::Admitted(newcomer)], "{seats} of {limit} seats");
+    }
+}
+
+#[test]
 fn a_level_borrows_no_more_than_it_may_and_is_never_stuck() {
     let modest = policy::Level { borrowing: Some(Percent(50)), ..level("modest", 10) };
     let (now, mut scheduler) = (start(), Scheduler::new(&[modest, level("b", 30)], 40));
