@@ -32,7 +32,14 @@ pub(crate) fn register(registry: &Registry, member: &Member) -> prometheus::Resu
 
 impl MemberCollector {
     pub(super) fn new(member: Member) -> prometheus::Result<MemberCollector> {
-        let gauges: [(&str, &str, Lookup); 18] = [
+        let gauges: [(&str, &str, Lookup); 20] = [
+            // The raft thread cannot keep these two, because they must change while it is stalled.
+            ("etcd_server_has_leader", "1 while this member knows a leader, else 0.", |member| {
+                member.has_leader().into()
+            }),
+            ("etcd_server_is_leader", "1 while this member leads, else 0.", |member| {
+                (member.has_leader() && member.raft_status().leader == member.id()).into()
+            }),
             ("etcd_mvcc_db_total_size_in_bytes", "Bytes of the db file.", |member| member.db_sizes().total as i64),
             ("etcd_mvcc_db_total_size_in_use_in_bytes", "Bytes of the db file that are in use.", |member| {
                 member.db_sizes().in_use as i64

@@ -482,8 +482,6 @@ impl<S: StateMachine, T: Transport> Driver<S, T> {
         if now.leader != 0 && now.leader != before.leader {
             self.metrics.leader_changes_seen.inc();
         }
-        self.metrics.has_leader.set(i64::from(now.leader != 0));
-        self.metrics.is_leader.set(i64::from(leads));
         if !leads {
             self.shared.sole_read_index.store(0, Ordering::Release);
         }

@@ -5,8 +5,6 @@ use prometheus::{Gauge, Histogram, HistogramOpts, IntCounter, IntGauge, Registry
 /// Handles of the metrics. Clones share them.
 #[derive(Debug, Clone)]
 pub struct RaftMetrics {
-    pub has_leader: IntGauge,
-    pub is_leader: IntGauge,
     pub is_learner: IntGauge,
     pub leader_changes_seen: IntCounter,
     pub late_heartbeats: IntCounter,
@@ -42,8 +40,6 @@ impl RaftMetrics {
         let wal_write_bytes = Gauge::new("etcd_disk_wal_write_bytes_total", "Bytes written to the WAL.")?;
         registry.register(Box::new(wal_write_bytes.clone()))?;
         Ok(Self {
-            has_leader: gauge("etcd_server_has_leader", "1 while this member knows a leader, else 0.")?,
-            is_leader: gauge("etcd_server_is_leader", "1 while this member leads, else 0.")?,
             is_learner: gauge("etcd_server_is_learner", "1 while this member is a learner, else 0.")?,
             leader_changes_seen: counter(
                 "etcd_server_leader_changes_seen_total",

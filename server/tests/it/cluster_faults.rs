@@ -136,6 +136,9 @@ async fn k17_a_stalled_member_says_so_and_names_no_leader_while_the_others_go_on
     eventually("the metric", || async { stalled.metric("forebay_server_stalled_seconds") >= 5.0 }).await;
     disks[place].slow_down(Duration::ZERO);
     assert_eq!(stalled.status(StatusRequest {}).await.unwrap().leader, 0);
+    let gauges =
+        |at: usize| ["etcd_server_has_leader", "etcd_server_is_leader"].map(|name| cluster.nodes[at].metric(name));
+    assert_eq!([place, leader, (leader + 2) % 3].map(gauges), [[0.0, 0.0], [1.0, 1.0], [1.0, 0.0]]);
     assert!(probes.read(false).await.unwrap_err().message().contains("stalled"));
     assert!(probes.read(true).await.is_ok(), "a restart would not help");
     assert!(stalled.member.has_halted_within(Duration::from_secs(2)));

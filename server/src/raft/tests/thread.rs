@@ -294,7 +294,6 @@ fn a_new_member_adds_itself_leads_and_applies_in_order() {
     assert_eq!(fixture.seen.values(), expected(0..500, 3));
     let status = fixture.handle().status();
     assert_eq!((status.id, status.leader, status.role, status.term), (7, 7, Role::Leader, 2));
-    assert_eq!(fixture.metric("etcd_server_has_leader") + fixture.metric("etcd_server_is_leader"), 2.0);
     assert_eq!(fixture.metric("etcd_server_leader_changes_seen_total"), 1.0);
     let seen = fixture.stop();
     let state = seen.state.lock().unwrap();
