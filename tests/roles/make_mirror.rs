@@ -1,10 +1,10 @@
-//! Tests `ctl make-mirror` through a gateway that refuses some of its calls.
+//! Tests `ctl make-mirror` with a destination that refuses calls, and a source that restarts.
 
-use std::{fs, process::Command};
+use std::{fs, process::Command, time::Duration};
 
 use forebay_loadtest::process::KillOnDrop;
 
-use crate::role::{Role, forebay, program, replace_policy};
+use crate::role::{Role, forebay, free_port, program, replace_policy, single_member_flags};
 
 const POLICY: &str = "
 apiVersion: forebay.dev/v1beta1
@@ -45,4 +45,33 @@ async fn a_copy_outlasts_refusals_and_names_the_revision_at_which_its_watch_has_
     ctl("user add root:secret");
     ctl("auth enable");
     member.wait_until("the watch is refused", async || has_logged(&hint)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn make_mirror_of_a_quiet_prefix_survives_a_compaction_and_a_restart() {
+    let scratch = tempfile::tempdir().unwrap();
+    let dir = scratch.path();
+    let destination = Role::member(dir, &dir.join("copy"), "http", &[]);
+    let url = format!("http://127.0.0.1:{}", free_port());
+    let mut flags = single_member_flags(&dir.join("source"));
+    flags.extend([format!("--listen-client-urls={url}"), "--watch-progress-notify-interval=100ms".to_owned()]);
+    let mut source = Role::spawn(dir, "source", "server", "http", &flags);
+    source.ready();
+    let copy_url = format!("127.0.0.1:{}", destination.port);
+    let ctl = |url: &str, words: &str| forebay(dir, &format!("ctl --endpoints={url} {words}")).unwrap();
+    let copy = async |value: &str| {
+        ctl(&url, &format!("put quiet/key {value}"));
+        destination.wait_until(value, async || ctl(&copy_url, "get quiet/key").contains(value)).await;
+    };
+    let mut mirror = Command::new(program());
+    mirror.args(["ctl", "--endpoints", &url, "make-mirror", "--prefix=quiet/", &copy_url]);
+    let _mirror = KillOnDrop(mirror.spawn().unwrap());
+    copy("before").await;
+    for words in ["put other 1", "put other 2", "compact --physical 4"] {
+        ctl(&url, words);
+    }
+    // Nothing shows that the mirror has got a notification.
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    source.restart();
+    copy("after").await;
 }

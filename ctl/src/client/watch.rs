@@ -179,7 +179,8 @@ impl WatchEvents {
             return Some(WatchMessage { response: whole, error: Some(Error::answered(gone.code(), gone.message())) });
         }
         let last = whole.events.last().and_then(|event| event.kv.as_ref()).map(|kv| kv.mod_revision);
-        self.create.start_revision = last.unwrap_or(revision) + 1;
+        // A lagging member of an old release reports progress below the start of the watch.
+        self.create.start_revision = self.create.start_revision.max(last.unwrap_or(revision) + 1);
         Some(WatchMessage { response: whole, error: None })
     }
 

@@ -32,6 +32,21 @@ const PAGES_AHEAD: usize = 1024;
 const REPORT: Duration = Duration::from_secs(30);
 /// Pause before a call is repeated.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
+/// How long a refused call is repeated. A request that is too large for a member's memory is refused for ever.
+const REFUSED_MAX: Duration = Duration::from_mins(10);
+
+/// Repeats a call while it is refused with "too many requests", for [`REFUSED_MAX`] at most. Such a call has had no
+/// effect, and a new copy would only get as far again.
+async fn repeat_while_refused<A>(call: impl AsyncFn() -> Result<A, Error>, on_refusal: impl Fn()) -> Result<A, Error> {
+    let began = tokio::time::Instant::now();
+    loop {
+        match call().await {
+            Err(error) if error.is(Known::TooManyRequests) && began.elapsed() < REFUSED_MAX => on_refusal(),
+            result => return result,
+        }
+        tokio::time::sleep(RETRY_PAUSE).await;
+    }
+}
 
 /// The source or the destination.
 struct MirrorEnd {
@@ -50,20 +65,14 @@ impl MirrorEnd {
         MirrorEnd { name, client, cluster_id: Cell::new(0), revision: Cell::new(0), has_refused: Cell::new(false) }
     }
 
-    /// Repeats a call while it is refused with "too many requests". Such a call has had no effect, and a new copy would
-    /// only get as far again.
+    /// Calls [`repeat_while_refused`], and tells the user of the first refusal.
     async fn call_until_admitted<A>(&self, call: impl AsyncFn(&Client) -> Result<A, Error>) -> Result<A, Error> {
-        loop {
-            match call(&self.client).await {
-                Err(error) if error.is(Known::TooManyRequests) => {
-                    if !self.has_refused.replace(true) {
-                        screen::print_error(&format!("the {} limits requests, so the copy slows down", self.name));
-                    }
-                    tokio::time::sleep(RETRY_PAUSE).await;
-                }
-                result => return result,
+        let on_refusal = || {
+            if !self.has_refused.replace(true) {
+                screen::print_error(&format!("the {} limits requests, so the copy slows down", self.name));
             }
-        }
+        };
+        repeat_while_refused(async || call(&self.client).await, on_refusal).await
     }
 
     /// Fails if the header of a linearizable response shows that the cluster was replaced or restored. The copy would
@@ -243,7 +252,14 @@ impl Mirror {
     /// Begins to receive the changes from a revision on.
     fn watch(&self, start_revision: i64) -> UnboundedReceiver<WatchMessage> {
         let (key, range_end) = self.range();
-        let create = WatchCreateRequest { key, range_end, start_revision, ..WatchCreateRequest::default() };
+        // Without progress notifications, the watch of a quiet prefix would resume at a compacted revision.
+        let create = WatchCreateRequest {
+            key,
+            range_end,
+            start_revision,
+            progress_notify: true,
+            ..WatchCreateRequest::default()
+        };
         let (_, no_requests) = tokio::sync::broadcast::channel(1);
         WatchEvents::new(self.source.client.clone(), create, WithoutLeader::Wait)
             .reporting_streams()
@@ -261,6 +277,11 @@ impl Mirror {
                 break error;
             }
             self.check_source(&message.response).await?;
+            if let WatchResponse { header: Some(header), created: false, events, .. } = &message.response
+                && events.is_empty()
+            {
+                next = next.max(header.revision + 1);
+            }
             let revision = |event: &Event| event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
             for same in message.response.events.chunk_by(|a, b| revision(a) == revision(b)) {
                 next = revision(&same[0]);
@@ -299,5 +320,19 @@ impl Mirror {
             }
         };
         Some(RequestOp { request: Some(request) })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_call_that_is_always_refused_fails_in_the_end() {
+        let (known, began) = (Known::TooManyRequests, tokio::time::Instant::now());
+        let refused =
+            repeat_while_refused(async || Err::<(), _>(Error::answered(known.code(), known.message())), || ());
+        let result = tokio::time::timeout(2 * REFUSED_MAX, refused).await.expect("it ends");
+        assert!(result.is_err_and(|error| error.is(Known::TooManyRequests)) && began.elapsed() >= REFUSED_MAX);
     }
 }
