@@ -20,8 +20,9 @@ fn a_check_deletes_its_keys_even_if_a_signal_ends_it() {
     let printed = forebay(dir.path(), &format!("{ctl} check datascale")).unwrap();
     assert!(printed.contains("PASS: Approximate system memory used") && !has_keys(), "{printed}");
 
-    for (check, signal) in [("perf", Signal::TERM), ("datascale --load=m", Signal::INT)] {
-        let mut command = Command::new(program());
+    for (check, signal) in [("perf", Signal::TERM), ("perf", Signal::HUP), ("datascale --load=m", Signal::INT)] {
+        let mut command = Command::new("env");
+        command.arg("--default-signal=HUP").arg(program());
         command.args(format!("{ctl} check {check}").split(' '));
         let running = command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
         let began = Instant::now();

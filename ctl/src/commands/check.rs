@@ -116,14 +116,14 @@ async fn write(clients: &[Rc<Client>], puts: impl Stream<Item = PutRequest>, don
     writes.into_inner()
 }
 
-/// Calls [`write`]. SIGINT or SIGTERM ends the writes, deletes their keys, and fails the command.
+/// Calls [`write`]. SIGINT, SIGTERM or SIGHUP ends the writes, deletes their keys, and fails the command.
 async fn write_until_stopped(
     call: &Call,
     clients: &[Rc<Client>],
     puts: impl Stream<Item = PutRequest>,
     done: impl FnMut(),
 ) -> Result<Writes, Failure> {
-    let stop = call.stop_signal()?.shared();
+    let stop = call.stop_signal_with(true)?.shared();
     // Puts that are under way must end first, or they would be stored after the delete.
     let writes = tokio::select! {
         writes = write(clients, puts.take_until(stop.clone()), done) => writes,
