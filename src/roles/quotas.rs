@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use forebay_gateway::{PolicyFile, warn_if_renamed};
-use forebay_policies::{Mode, Policy, file::quotas_from_json};
+use forebay_policies::{Mode, Policy, file::json_has_quotas};
 use forebay_server::Member;
 use prometheus::{IntGauge, Registry};
 use tokio::time;
@@ -43,7 +43,7 @@ pub async fn keep_in_sync(member: Member, mut file: PolicyFile, mut policy: Poli
         }
         let (name, enforced) = (policy.stored_name(), policy.enforced_quotas());
         let record = member.stored_quotas(name);
-        let differs = !record.is_empty() && quotas_from_json(&record).ok().as_ref() != Some(&enforced);
+        let differs = !record.is_empty() && !json_has_quotas(&record, &enforced);
         let is_replaced = has_stored && differs;
         if !std::mem::replace(&mut was_replaced, is_replaced) && is_replaced {
             tracing::warn!(

@@ -24,7 +24,7 @@ pub use self::{
         OnLimit, QuotaSpec, RuleSpec, Scope, Segment, Spec,
     },
     problem::Problem,
-    quotas::{QUOTAS_MAX, quotas_from_json, quotas_to_json},
+    quotas::{QUOTAS_MAX, json_has_quotas, quotas_from_json, quotas_to_json},
     schema::SCHEMA,
 };
 use crate::Policy;

@@ -1,6 +1,8 @@
 //! Quotas as JSON, with the keys of the policy file. A gateway sends them to a member in this form, and the member
 //! stores them.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
 use super::{Allowed, Hard, QuotaSpec, Segment, Spec, check};
@@ -38,6 +40,15 @@ pub fn quotas_from_json(json: &[u8]) -> Result<Vec<Quota>, String> {
     }
 }
 
+/// Returns true if the JSON has exactly these quotas, in any order.
+#[must_use]
+pub fn json_has_quotas(json: &[u8], quotas: &[Quota]) -> bool {
+    fn by_name(quotas: &[Quota]) -> BTreeMap<&str, &Quota> {
+        quotas.iter().map(|quota| (quota.name.as_str(), quota)).collect()
+    }
+    quotas_from_json(json).is_ok_and(|stored| by_name(&stored) == by_name(quotas))
+}
+
 impl QuotaSpec {
     fn of(quota: &Quota) -> QuotaSpec {
         let Quota { name, mode, prefix, per, hard, warn_at, allow_updates } = quota;
@@ -70,6 +81,10 @@ mod tests {
                     - {name: b, prefix: /b/, hard: {bytes: 1Gi}, warnAt: 95%, allowWhenExceeded: [Delete, LeaseRevoke]}\n";
         let quotas = crate::file::load(text).expect("a policy").policy.quotas;
         let json = quotas_to_json(&quotas);
+        let [a, b] = [0, 1].map(|index| quotas[index].clone());
+        let changed = Quota { prefix: b.prefix.clone(), ..a.clone() };
+        let lists = [vec![b.clone(), a.clone()], vec![a], vec![changed, b]];
+        assert_eq!(lists.map(|list| json_has_quotas(json.as_bytes(), &list)), [true, false, false]);
         assert_eq!(quotas_from_json(json.as_bytes()), Ok(quotas));
         assert!(quotas_from_json(b"{\"quotas\":[{\"name\":\"a\",\"prefix\":\"/a/\",\"hard\":{}}]}").is_err());
         assert!(quotas_from_json(b"{}").is_err());

@@ -14,14 +14,14 @@ use arc_swap::ArcSwap;
 use bytes::Bytes;
 use forebay_policies::{
     HardLimits, Mode, Policy, Quota,
-    file::{quotas_from_json, quotas_to_json},
+    file::{json_has_quotas, quotas_from_json, quotas_to_json},
 };
 use forebay_proto::{
     Error,
     own_keys::QUOTA_RECORDS,
     quotas::{BudgetLimits, HOLD, HoldRequest, HoldResponse},
 };
-use tokio::time;
+use tokio::time::{self, Instant};
 use tonic::{Code, Status};
 
 use super::BudgetUsage;
@@ -33,6 +33,8 @@ use crate::{
 
 /// The time between two requests to the upstream.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
+/// The time until a search for leftover quotas is repeated after a refusal. The member logs each denied call.
+const REFUSED_SEARCH_PAUSE: Duration = Duration::from_secs(60);
 /// How long the upstream may take to respond.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the operator waits for the present usage, plus two round trips. A member takes longer while one of its
@@ -202,7 +204,8 @@ impl Admission {
         let mut new_connections = upstream.new_connections();
         let mut last_sent: Option<String> = None;
         let seeks_leftover = has_file || matches!(upstream, Upstream::Local(_));
-        let (mut may_have_leftover, leftover_warning, mut has_warned) = (seeks_leftover, Once::new(), false);
+        let first_search = || seeks_leftover.then(Instant::now);
+        let (mut next_search, leftover_warning, mut has_warned) = (first_search(), Once::new(), false);
         loop {
             let active_policy = self.0.active_policy.load_full();
             let quotas = active_policy.policy.enforced_quotas();
@@ -218,7 +221,7 @@ impl Admission {
                 {
                     Ok(response) => {
                         self.0.upstream_quotas.record_response(&active_policy.policy, &response);
-                        let is_stored = quotas_from_json(&response.quotas).is_ok_and(|stored| stored == quotas);
+                        let is_stored = json_has_quotas(&response.quotas, &quotas);
                         if has_any && !is_new && !is_stored {
                             warn_of_changed_record(&response);
                             last_sent = None;
@@ -244,28 +247,35 @@ impl Admission {
                     }
                     Err(_) => {}
                 }
-            } else if may_have_leftover {
-                may_have_leftover =
-                    self.poll_leftover_quotas(gateway_client, &active_policy.policy, &leftover_warning).await;
+            } else if next_search.is_some_and(|next| next <= Instant::now()) {
+                let pause = self.poll_leftover_quotas(gateway_client, &active_policy.policy, &leftover_warning).await;
+                next_search = pause.map(|pause| Instant::now() + pause);
             }
             tokio::select! {
                 () = self.0.policy_changed.notified() => {}
                 // A member of ours may have replaced an etcd.
-                Ok(()) = new_connections.changed() => may_have_leftover = seeks_leftover,
+                Ok(()) = new_connections.changed() => next_search = first_search(),
                 () = time::sleep(POLL_INTERVAL) => {}
             }
         }
     }
 
-    /// Looks for stored quotas while the policy enforces none. Returns false if there is no use in asking again on this
-    /// connection, because the upstream is an etcd or denies the permission.
-    async fn poll_leftover_quotas(&self, gateway_client: &GatewayClient, policy: &Policy, warning: &Once) -> bool {
+    /// Looks for stored quotas while the policy enforces none. Returns the least time until the next search, or `None`
+    /// if the upstream is an etcd.
+    async fn poll_leftover_quotas(
+        &self,
+        gateway_client: &GatewayClient,
+        policy: &Policy,
+        warning: &Once,
+    ) -> Option<Duration> {
         let response = match send_quotas(gateway_client, policy, Bytes::new()).await {
             Ok(response) => response,
-            Err(status) if matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded) => return true,
+            Err(status) if matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded) => {
+                return Some(Duration::ZERO);
+            }
             Err(status) => {
                 self.0.upstream_quotas.record_failure(&status);
-                return false;
+                return (status.code() != Code::Unimplemented).then_some(REFUSED_SEARCH_PAUSE);
             }
         };
         self.0.upstream_quotas.record_response(policy, &response);
@@ -278,7 +288,7 @@ impl Admission {
                 );
             });
         }
-        true
+        Some(Duration::ZERO)
     }
 }
 

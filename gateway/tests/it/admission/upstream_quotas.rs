@@ -5,6 +5,7 @@ use std::{sync::Arc, time::Duration};
 use forebay_gateway::{AdmissionConfig, Config, PolicyFile, PolicyOptions};
 use forebay_proto::quotas::HOLD;
 use tokio::time::sleep;
+use tonic::Code;
 
 use super::policy;
 use crate::{
@@ -29,20 +30,37 @@ async fn an_upstream_that_returns_is_asked_at_once_because_it_may_be_an_etcd_now
     assert_eq!(polls(), before + 1);
 }
 
-#[tokio::test(start_paused = true)]
-async fn an_etcd_is_asked_for_leftover_quotas_again_only_on_a_new_connection() {
+/// Starts a gateway with a policy file, in front of a member that refuses calls with this status.
+fn gateway_with_refusing_member(code: Code, text: &'static str) -> FakeMember {
     let fake = FakeMember::new(1);
     for _ in 0..10 {
-        fake.then(FakeAction::Status(12, "unknown service"));
+        fake.then(FakeAction::Status(code as i32, text));
     }
     let (gateway, ..) = remote_gateway(&Config::default(), "a", 1, Arc::new(FakeConnector(vec![fake.clone()])));
-    let dir = tempfile::tempdir().unwrap();
-    let file = PolicyFile::new(dir.path().join("policy.yaml"), PolicyOptions::default());
-    tokio::spawn(async move { gateway.run(Some(file)).await });
+    tokio::spawn(async move {
+        let dir = tempfile::tempdir().unwrap();
+        gateway.run(Some(PolicyFile::new(dir.path().join("policy.yaml"), PolicyOptions::default()))).await;
+    });
+    fake
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_member_that_denies_the_search_for_leftover_quotas_is_asked_once_a_minute() {
+    let fake = gateway_with_refusing_member(Code::PermissionDenied, "etcdserver: permission denied");
     let polls = || fake.received().iter().filter(|call| call.path == HOLD).count();
     sleep(Duration::from_secs(1)).await;
     let before = polls();
-    sleep(Duration::from_secs(12)).await;
+    sleep(Duration::from_secs(150)).await;
+    assert_eq!(polls(), before + 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_etcd_is_asked_for_leftover_quotas_again_only_on_a_new_connection() {
+    let fake = gateway_with_refusing_member(Code::Unimplemented, "unknown service");
+    let polls = || fake.received().iter().filter(|call| call.path == HOLD).count();
+    sleep(Duration::from_secs(1)).await;
+    let before = polls();
+    sleep(Duration::from_secs(150)).await;
     assert_eq!(polls(), before);
     fake.set_up(false);
     sleep(Duration::from_millis(200)).await;
