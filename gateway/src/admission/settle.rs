@@ -66,6 +66,8 @@ pub(super) struct AdmittedCall<S: Deref<Target = AdmissionState> = Arc<Admission
     forwarded: bool,
     /// True if the call failed for lack of a member or a leader. Clients retry that at once, so it costs them no rate.
     is_unserved: bool,
+    /// True if the upstream's stream broke.
+    is_broken: bool,
     /// The refusal, if a lower layer of the gateway refused the call.
     report: Option<RefusalReport>,
     /// The status of the call. It is `Cancelled` until there is a status, because the client may go away before that.
@@ -104,6 +106,7 @@ impl<'s> AdmittedCall<&'s AdmissionState> {
             counter,
             forwarded: false,
             is_unserved: false,
+            is_broken: false,
             report: None,
             code: Code::Cancelled,
         }
@@ -132,6 +135,7 @@ impl<'s> AdmittedCall<&'s AdmissionState> {
             counter: mem::replace(&mut self.counter, ResponseCounter::new(counter::NOTHING)),
             forwarded: self.forwarded,
             is_unserved: self.is_unserved,
+            is_broken: self.is_broken,
             report: self.report.take(),
             code: self.code,
         })
@@ -209,8 +213,7 @@ impl<S: Deref<Target = AdmissionState>> AdmittedCall<S> {
         self.record_status(code, response.headers());
     }
 
-    /// Records a call without a response. One whose stream broke stays cancelled, so that it is charged as abandoned:
-    /// etcd 3.7 breaks the stream at the deadline.
+    /// Records a call without a response.
     pub(super) fn record_failure(&mut self, failure: &CallFailure) {
         match failure {
             CallFailure::Unreachable => (self.code, self.is_unserved) = (Code::Unavailable, true),
@@ -220,15 +223,17 @@ impl<S: Deref<Target = AdmissionState>> AdmittedCall<S> {
                 self.is_unserved = Error::NoLeader.matches(status);
                 self.report = RefusalReport::of_oversized_request(status);
             }
-            _ => {}
+            CallFailure::Broken(_) | CallFailure::Unread => (self.code, self.is_broken) = (Code::Unavailable, true),
+            CallFailure::Draining | CallFailure::Stopped => {}
         }
     }
 
     /// Records the error with which the body of the response has ended.
     pub(super) fn record_body_error(&mut self, error: &BoxError) {
-        if let Some(CallFailure::Refused(status)) = error.downcast_ref() {
-            self.code = status.code();
-            self.report = RefusalReport::of_oversized_request(status);
+        if let Some(failure) = error.downcast_ref() {
+            self.record_failure(failure);
+            // A response that has begun has caused load.
+            self.is_unserved = false;
         }
     }
 
@@ -264,10 +269,10 @@ impl<S: Deref<Target = AdmissionState>> AdmittedCall<S> {
     }
 
     /// Estimates the load of a call that was given up while the upstream worked on it. Otherwise, a client whose lists
-    /// always time out would never be charged.
+    /// always time out would never be charged. Broken streams count too, because etcd 3.7 breaks them at the deadline.
     fn abandoned_load(&self, now: std::time::Instant) -> Option<u64> {
-        let sent_at =
-            *self.admitted.sent_at.get().filter(|_| matches!(self.code, Code::Cancelled | Code::DeadlineExceeded))?;
+        let is_abandoned = self.is_broken || matches!(self.code, Code::Cancelled | Code::DeadlineExceeded);
+        let sent_at = *self.admitted.sent_at.get().filter(|_| is_abandoned)?;
         let micros = u64::try_from(now.saturating_duration_since(sent_at).as_micros()).unwrap_or(u64::MAX);
         let predicted = self.admitted.cost.load.max(self.shared.scanned_bytes(&self.admitted));
         Some(predicted.min(micros.saturating_mul(UPSTREAM_BYTES_PER_MICROSECOND)))

@@ -2,8 +2,13 @@
 
 use http::HeaderMap;
 use serde_json::{Value, json};
+use tonic::Code;
 
 use super::*;
+use crate::{
+    fake::{FakeAction, FakeConnector, FakeMember},
+    gateways::remote_gateway,
+};
 
 const POLICY: &str = "
   identity: [peerIP]
@@ -46,6 +51,18 @@ async fn the_tap_shows_how_long_a_refused_call_has_waited_for_a_seat() {
     let refused = line(&mut tap).await;
     assert_eq!(refused["refused"]["reason"], "queue-timeout");
     assert!(refused["seatWaitMicros"] == refused["tookMicros"] && refused["tookMicros"] != 0, "{refused}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_tap_does_not_call_a_broken_call_cancelled() {
+    let fake = FakeMember::new(1);
+    let (gateway, ..) = remote_gateway(&Config::default(), "a", 1, Arc::new(FakeConnector(vec![fake.clone()])));
+    let mut tap = page(&gateway, "tap").await;
+    for (path, action) in [(PUT, FakeAction::Drop), (WATCH, FakeAction::EchoThenDrop(1))] {
+        fake.then(action);
+        assert_eq!(call(&gateway.api(), request(path, "")).await.status().0, Code::Unavailable as i32, "{path}");
+        assert_eq!(line(&mut tap).await["code"], "Unavailable", "{path}");
+    }
 }
 
 #[tokio::test(start_paused = true)]
