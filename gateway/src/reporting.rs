@@ -190,17 +190,20 @@ impl Reporter {
         response
     }
 
-    /// Reports a refused create request in a Watch stream.
+    /// Reports a create request in a Watch stream when it arrives, because it may wait for an hour.
+    pub(crate) fn report_new_watcher(&self, policy: &Policy, request: &Request<'_>) {
+        self.count(policy, request, RequestSums { requests: 1, bytes: request.bytes, ..RequestSums::default() }, None);
+    }
+
+    /// Reports that a create request is refused.
     pub(crate) fn report_refused_watcher(&self, policy: &Policy, request: &Request<'_>, report: &RefusalReport) {
-        let sums = RequestSums { requests: 1, bytes: request.bytes, refused: 1, ..RequestSums::default() };
-        self.count(policy, request, sums, None);
+        self.count(policy, request, RequestSums { refused: 1, ..RequestSums::default() }, None);
         self.report_refusal(request.client.name(&policy.identity), request.rpc, request.keys, report);
     }
 
-    /// Reports a create request in a Watch stream that begins to wait for a rate. Its client sees only silence.
+    /// Reports that a create request begins to wait for a rate. Its client sees only silence.
     pub(crate) fn report_waiting_watcher(&self, policy: &Policy, request: &Request<'_>, rule: &str, wait: Duration) {
-        let sums = RequestSums { requests: 1, bytes: request.bytes, queued: 1, ..RequestSums::default() };
-        self.count(policy, request, sums, None);
+        self.count(policy, request, RequestSums { queued: 1, ..RequestSums::default() }, None);
         if wait >= self.slow {
             tracing::warn!(
                 client = %request.client.name(&policy.identity),

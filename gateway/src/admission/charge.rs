@@ -7,7 +7,8 @@ use std::{
 };
 
 use forebay_policies::{
-    Charge, ChargeDecision, Limit, LimitRefusal, OnLimit, Policy, Rpc, failed_logins::WAITING_BYTES_MAX,
+    Charge, ChargeDecision, Cost, Limit, LimitRefusal, OnLimit, Policy, Request, Rpc, Rule,
+    failed_logins::WAITING_BYTES_MAX,
 };
 use futures::FutureExt as _;
 use parking_lot::Mutex;
@@ -36,6 +37,8 @@ const ATTEMPT_PAUSE: Duration = Duration::from_millis(100);
 const LOGIN_WAIT_MAX: Duration = Duration::from_secs(500);
 const LOCK_WAIT_MAX: Duration = Duration::from_secs(10);
 const LONG_WAITERS_MAX: u64 = 10_000;
+/// How often a request that waits long for a rate looks for a new policy.
+const POLICY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 impl AdmissionState {
     /// Charges a request. If the end of another request may make room for it, this waits for that end.
@@ -55,8 +58,14 @@ impl AdmissionState {
             // Under old limits, the page might never pass.
             && Arc::ptr_eq(&admitted.policy, &self.active_policy.load())
         {
-            time::sleep(pause).boxed().await;
-            admitted.waits.rate(pause);
+            let has_same_rates =
+                || self.has_rates_of(policy.rule(admitted.class.rule), &admitted.request(), &admitted.cost);
+            let paused_at = Instant::now();
+            let has_waited = sleep_while(pause, has_same_rates).boxed().await;
+            admitted.waits.rate(paused_at.elapsed());
+            if !has_waited {
+                break;
+            }
             drop(waiter);
             charge = self.try_charge(Instant::now(), admitted, wait_max, &self.waiting_pages).await;
         }
@@ -95,11 +104,49 @@ impl AdmissionState {
         }
     }
 
+    /// Returns true if the active policy gives a request the same rule and rates.
+    pub(super) fn has_rates_of(&self, rule: &Rule, request: &Request<'_>, cost: &Cost) -> bool {
+        let active = &self.active_policy.load().policy;
+        active.rule(active.classify(request, cost).rule).has_rates_of(rule)
+    }
+
+    /// Waits for a built-in rate. If a new policy raises that rate, the rest of the wait shrinks by the same factor.
+    pub(super) async fn wait_long(&self, admitted: &AdmittedRequest, mut wait: Duration) {
+        let interval_of = |policy: &Policy| {
+            let rule = policy.rule(policy.classify(&admitted.request(), &admitted.cost).rule);
+            rule.limits.requests.map_or(Duration::ZERO, |rate| rate.time_for(1))
+        };
+        let active_interval = || interval_of(&self.active_policy.load().policy);
+        let mut interval = interval_of(&admitted.policy.policy);
+        loop {
+            let until = Instant::now() + wait;
+            if sleep_while(wait, || active_interval() >= interval).await {
+                return;
+            }
+            let shorter = active_interval().min(interval);
+            wait = (until - Instant::now()).mul_f64(shorter.div_duration_f64(interval));
+            interval = shorter;
+        }
+    }
+
     /// Charges a refused request for its size. Returns how long the refusal must be delayed.
     pub(super) fn spend(&self, admitted: &AdmittedRequest) -> Duration {
         let (policy, request) = (&admitted.policy.policy, admitted.request());
         self.accounts.lock().spend(now(), policy, &admitted.class, &request, request.bytes).unwrap_or_default()
     }
+}
+
+/// Waits for a rate. Returns false as soon as it no longer `applies`.
+pub(super) async fn sleep_while(wait: Duration, applies: impl Fn() -> bool) -> bool {
+    let until = Instant::now() + wait;
+    while Instant::now() + POLICY_CHECK_INTERVAL < until {
+        time::sleep(POLICY_CHECK_INTERVAL).await;
+        if !applies() {
+            return false;
+        }
+    }
+    time::sleep_until(until).await;
+    true
 }
 
 /// Returns how long a call may wait for a rate. A long wait takes half of its time at most, because in an overload

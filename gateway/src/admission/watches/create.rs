@@ -8,7 +8,7 @@ use tokio::{sync::oneshot, time};
 
 use super::WatchSession;
 use crate::{
-    admission::{Admission, WAIT_MAX, flowcontrol::seats::Seats, refusal::RefusalReport},
+    admission::{Admission, WAIT_MAX, charge::sleep_while, flowcontrol::seats::Seats, refusal::RefusalReport},
     clock::now,
     reporting::traffic_recorder::{StreamId, TrafficEntry, TrafficOutcome},
     response::watch_scanner,
@@ -16,8 +16,6 @@ use crate::{
 
 /// How long a create request may wait for its rate. The client waits too, or goes away.
 const RATE_WAIT_MAX: Duration = Duration::from_secs(3600);
-/// How often a watcher that waits for a rate looks for a new policy.
-const POLICY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The pause after a refusal by the seat queues, before the create request tries again.
 const SEAT_RETRY_PAUSE: Duration = Duration::from_millis(500);
 
@@ -42,14 +40,15 @@ pub(super) struct OpenWatch {
     admission: Admission,
     keys: KeyRange,
     receipt: Option<Receipt>,
-    waits_for_rate: bool,
+    /// True while the watcher would get its part of the rate back if it ended.
+    returns_rate: bool,
     recorded: StreamId,
 }
 
 impl OpenWatch {
     fn new(admission: Admission, keys: KeyRange, receipt: Receipt, recorded: StreamId) -> OpenWatch {
         admission.0.watch_counts.lock().open(&keys);
-        OpenWatch { admission, keys, receipt: Some(receipt), waits_for_rate: false, recorded }
+        OpenWatch { admission, keys, receipt: Some(receipt), returns_rate: false, recorded }
     }
 }
 
@@ -58,7 +57,7 @@ impl Drop for OpenWatch {
         if let Some(receipt) = self.receipt.take() {
             let (policy, mut accounts) =
                 (&self.admission.0.active_policy.load().policy, self.admission.0.accounts.lock());
-            match self.waits_for_rate {
+            match self.returns_rate {
                 true => accounts.withdraw(now(), policy, receipt),
                 false => accounts.settle(now(), policy, receipt, 0),
             }
@@ -76,14 +75,15 @@ impl WatchSession {
         }
         let shared = &self.admission.0;
         let (began, mut has_waited) = (now(), false);
+        let request = Request {
+            keys: std::slice::from_ref(&keys),
+            bytes: bytes as u64,
+            ..Request::new(&self.client, Rpc::Watch)
+        };
+        let cost = Cost::predict(&request, None);
+        shared.reporter.report_new_watcher(&shared.active_policy.load().policy, &request);
         loop {
             let policy = shared.active_policy.load_full();
-            let request = Request {
-                keys: std::slice::from_ref(&keys),
-                bytes: bytes as u64,
-                ..Request::new(&self.client, Rpc::Watch)
-            };
-            let cost = Cost::predict(&request, None);
             let class = policy.policy.classify(&request, &cost);
             let charge = shared.accounts.lock().charge(now(), &policy.policy, &class, &request, &cost, RATE_WAIT_MAX);
             if let Some(refusal) = charge.shadow {
@@ -97,10 +97,7 @@ impl WatchSession {
                 rule: &rule,
                 wait_max: RATE_WAIT_MAX,
             };
-            let has_same_rates = || {
-                let active = &shared.active_policy.load().policy;
-                active.rule(active.classify(&request, &cost).rule).has_rates_of(policy.policy.rule(class.rule))
-            };
+            let has_same_rates = || shared.has_rates_of(policy.policy.rule(class.rule), &request, &cost);
             let mut report_wait = |wait| {
                 if !mem::replace(&mut has_waited, true) {
                     shared.reporter.report_waiting_watcher(&policy.policy, &request, &rule, wait);
@@ -137,11 +134,11 @@ impl WatchSession {
             if !wait.is_zero() {
                 shared.metrics.rate_wait.observe(wait.as_secs_f64());
                 report_wait(wait);
-                open.waits_for_rate = true;
+                open.returns_rate = true;
                 if !sleep_while(wait, has_same_rates).await {
                     continue;
                 }
-                open.waits_for_rate = false;
+                open.returns_rate = false;
             }
             let flow = policy.policy.flow(class.rule, &request);
             let entry = SeatRequest { level: class.level, flow, seats: 1, bytes: 0, wait_max: WAIT_MAX };
@@ -152,23 +149,15 @@ impl WatchSession {
                     self.state.lock().seat = Some(answered);
                     return CreateOutcome::Forwarded(Box::new(open));
                 }
-                Err(_) => time::sleep(SEAT_RETRY_PAUSE).await,
+                Err(_) => {
+                    // The next attempt is charged again.
+                    open.returns_rate = true;
+                    drop(open);
+                    time::sleep(SEAT_RETRY_PAUSE).await;
+                }
             }
         }
     }
-}
-
-/// Waits for a rate. Returns false as soon as it no longer `applies`.
-async fn sleep_while(wait: Duration, applies: impl Fn() -> bool) -> bool {
-    let until = time::Instant::now() + wait;
-    while time::Instant::now() + POLICY_CHECK_INTERVAL < until {
-        time::sleep(POLICY_CHECK_INTERVAL).await;
-        if !applies() {
-            return false;
-        }
-    }
-    time::sleep_until(until).await;
-    true
 }
 
 /// Waits for a seat. The seat is held until the returned sender is dropped, for [`SEAT_HOLD_MAX`] at most.

@@ -38,6 +38,23 @@ async fn a_policy_raises_the_built_in_rates_and_shortens_their_longest_wait() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn waiting_logins_follow_a_raised_rate_and_keep_their_turn_under_a_lowered_one() {
+    let with_rate = |rate: &str| policy(&format!("  builtInRates: {{logins: {rate}}}\n"));
+    // After two seconds, the last login has twelve more to wait.
+    for (rate, seconds) in [("160/s", 5), ("20/s", 14)] {
+        let setup = Setup::new(Store::default(), with_rate("40/s"));
+        let change = async {
+            time::sleep(Duration::from_millis(1500)).await;
+            setup.gateway.admission().set_policy(with_rate(rate));
+        };
+        let began = Instant::now();
+        let (answers, ()) = tokio::join!(join_all((0..760).map(|_| setup.call(request(AUTHENTICATE, "")))), change);
+        assert!(answers.iter().all(|answer| answer.status().0 == 0), "{rate}");
+        assert_eq!(began.elapsed().as_secs_f64().round() as u64, seconds, "{rate}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_login_waits_long_only_if_it_is_small_and_has_time_left_afterwards() {
     let setup = Setup::new(Store::default(), policy("  flowRules: []\n"));
     let large = forebay_proto::etcdserverpb::AuthenticateRequest { name: "u".repeat(5_000), password: String::new() }

@@ -89,6 +89,26 @@ async fn a_later_page_of_a_list_waits_longer_for_the_rate_than_other_requests() 
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_page_stops_waiting_for_a_rate_that_a_new_policy_changes() {
+    let with_rate = |rate: &str| {
+        let limits = format!("limits: {{requests: {rate}, burst: 1}}");
+        policy(&format!("  flowRules: [{{name: slow, matchingPrecedence: 1, mode: Enforce, match: {{}}, {limits}}}]"))
+    };
+    let page = || from("10.0.0.1", request(RANGE, RangeRequest { limit: 10, revision: 5, ..list() }.encode_to_vec()));
+    for (rate, code, seconds) in [("2/m", 0, 30), ("1000/s", EXHAUSTED, 2)] {
+        let setup = Setup::new(Store::new(30, 10, Duration::ZERO), with_rate("2/m"));
+        assert_eq!(setup.call(page()).await.status().0, 0);
+        let change = async {
+            time::sleep(Duration::from_millis(1500)).await;
+            setup.gateway.admission().set_policy(with_rate(rate));
+        };
+        let began = Instant::now();
+        let (answer, ()) = tokio::join!(setup.call(page()), change);
+        assert_eq!((answer.status().0, began.elapsed().as_secs_f64().round() as u64), (code, seconds), "{rate}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn pages_that_wait_for_a_rate_keep_neither_themselves_nor_others_from_waiting_for_concurrency() {
     let rules = "  flowRules:
     - {name: pages, matchingPrecedence: 1, mode: Enforce, match: {rpcs: [Range]},

@@ -14,12 +14,17 @@ use forebay_policies::Policy;
 use forebay_proto::etcdserverpb::{
     WatchCancelRequest, WatchCreateRequest, WatchRequest, WatchResponse, watch_request::RequestUnion,
 };
-use futures::{FutureExt as _, StreamExt as _, future::BoxFuture, stream};
+use futures::{
+    StreamExt as _,
+    future::{BoxFuture, join_all},
+    stream,
+};
 use http_body_util::BodyExt as _;
 use prost::Message as _;
+use serde_json::Value;
 use tokio::time::{self, Instant};
 
-use super::{Setup, Store, TOO_MANY, WATCH, from, header, policy};
+use super::{Setup, Store, TOO_MANY, WATCH, from, get, header, policy};
 use crate::{
     client::{Reader, Writer, with_body},
     gateways::local_gateway,
@@ -202,7 +207,7 @@ async fn a_client_that_does_not_read_holds_no_seat_and_only_one_create_is_forwar
     }
     let response = gateway.api().call(from("10.0.0.1", with_body(WATCH, body))).await;
     time::sleep(Duration::from_millis(1)).await;
-    assert!(gateway.admission().run(None).now_or_never().is_none(), "it looks once, and goes on");
+    time::timeout(Duration::from_millis(1), gateway.admission().run(None)).await.expect_err("it updates the gauges");
     let page = prometheus::TextEncoder::new().encode_to_string(&registry.gather()).unwrap();
     assert!(page.contains("forebay_admission_seats{kind=\"read\",state=\"taken\"} 0\n"), "{page}");
     let mut responses = Reader::new(response.into_body());
@@ -264,13 +269,47 @@ async fn a_new_rule_for_an_agent_applies_to_the_new_watchers_of_an_open_stream()
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_watcher_that_tries_again_for_a_seat_uses_its_rate_once() {
+    let takes = Duration::from_secs(10);
+    let setup = Setup::new(Store::new(0, 0, takes), watches("requests: 1/h, burst: 1"));
+    // One client alone would leave the last seats free.
+    let reads = join_all((0..2000).map(|n| setup.call(from(&format!("10.0.1.{}", n % 200), get("a")))));
+    let watch = async {
+        time::sleep(takes / 100).await;
+        let began = Instant::now();
+        assert!(!WatchClient::open(&setup).await.next().await.canceled);
+        began.elapsed()
+    };
+    let (_, took) = tokio::join!(reads, watch);
+    assert!((takes / 2..takes * 2).contains(&took), "{took:?}");
+}
+
+/// Lets the gateway work for some seconds, and returns the row of `top` for the watches of a prefix.
+async fn top_row_after(setup: &Setup, seconds: u64, prefix: &str) -> Option<Value> {
+    let _ = time::timeout(Duration::from_secs(seconds), setup.gateway.admission().run(None)).await;
+    let top = super::page(&setup.gateway, "top").await.collect().await.unwrap().to_bytes();
+    let top: Value = serde_json::from_slice(&top).unwrap();
+    top["rows"].as_array().unwrap().iter().find(|row| row["rpc"] == "Watch" && row["prefix"] == prefix).cloned()
+}
+
+#[tokio::test(start_paused = true)]
+async fn top_counts_each_watcher_once_whether_it_passes_waits_or_is_refused() {
+    let setup = Setup::new(Store::default(), watches("requests: 1/s, burst: 2, watches: 3"));
+    let mut stream = WatchClient::open(&setup).await;
+    let mut canceled = vec![stream.next().await.canceled];
+    for _ in 0..3 {
+        canceled.push(stream.create().await.canceled);
+    }
+    assert_eq!(canceled, [false, false, false, true]);
+    let row = top_row_after(&setup, 5, "/w/").await.expect("a row");
+    assert_eq!([&row["requests"], &row["queued"], &row["refused"]], [4, 1, 1], "{row}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn top_counts_the_bytes_of_a_stream_once_and_while_it_is_open() {
     let setup = Setup::new(Store::default(), Policy::builtin());
     let requests_and_bytes_after = async |seconds| {
-        let _ = time::timeout(Duration::from_secs(seconds), setup.gateway.admission().run(None)).await;
-        let top = super::page(&setup.gateway, "top").await.collect().await.unwrap().to_bytes();
-        let top: serde_json::Value = serde_json::from_slice(&top).unwrap();
-        let row = top["rows"].as_array().unwrap().iter().find(|row| row["rpc"] == "Watch");
+        let row = top_row_after(&setup, seconds, "").await;
         row.map(|row| (row["requests"].as_u64().unwrap(), row["bytes"].as_u64().unwrap()))
     };
     let mut stream = WatchClient::open(&setup).await;
