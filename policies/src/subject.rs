@@ -9,7 +9,7 @@ use std::{
 
 use forebay_proto::suggest;
 
-use crate::client::Client;
+use crate::client::{Client, ClientName};
 
 /// The listener name that exempts a client from the limits of every policy.
 pub const ADMIN_LISTENER: &str = "admin";
@@ -152,8 +152,12 @@ impl fmt::Display for Subject {
 }
 
 impl Client {
-    /// Adds an attribute, written as in a [`Subject`]: `CN=kube-apiserver` or `ip=10.0.0.1`.
+    /// Adds an attribute, written as in a [`Subject`]: `CN=kube-apiserver` or `ip=10.0.0.1`. `unknown` adds none,
+    /// because reports give that name to a client without attributes.
     pub fn with(mut self, attribute: &str) -> Result<Client, String> {
+        if attribute == ClientName::Unknown.to_string() {
+            return Ok(self);
+        }
         match attribute.parse()? {
             Subject::CommonName(TextPattern::Exactly(text)) => self.common_name = Some(text.into()),
             Subject::User(TextPattern::Exactly(text)) => self.user = Some(text.into()),

@@ -1,7 +1,7 @@
 //! `forebay policy explain`: builds a request from flags and explains how a policy handles it.
 
 use bytes::Bytes;
-use forebay_policies::{Client, ClientName, RangeContent, Request, Rpc, explain, prefix};
+use forebay_policies::{Client, RangeContent, Request, Rpc, explain, prefix};
 use forebay_proto::KeyRange;
 
 use super::files::read;
@@ -80,11 +80,8 @@ pub fn flags() -> Vec<Flag<ExplainSettings>> {
 
 /// Adds the attributes of one `--client`. A comma is part of a name unless another attribute follows it.
 fn add_attributes(settings: &mut ExplainSettings, list: &str) -> Result<(), String> {
-    // Reports use this name for a client without attributes.
-    if list != ClientName::Unknown.to_string() {
-        let parts: Vec<&str> = list.split(',').collect();
-        settings.client.extend(parts.chunk_by(|_, next| !next.contains('=')).map(|parts| parts.join(",")));
-    }
+    let parts: Vec<&str> = list.split(',').collect();
+    settings.client.extend(parts.chunk_by(|_, next| !next.contains('=')).map(|parts| parts.join(",")));
     Ok(())
 }
 

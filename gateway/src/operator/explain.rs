@@ -89,7 +89,7 @@ mod tests {
         let text = explain("key=a&prefix=true").unwrap();
         assert!(text.contains("cost      unknown") && !text.contains("bytes of load"), "{text}");
         assert!(explain("rpc=Put&key=a").unwrap().contains("assuming that the request has 256 bytes"));
-        assert!(explain("").is_ok());
+        assert_eq!(explain("client=unknown").unwrap(), explain("").unwrap());
         assert!(explain("key=&prefix=true").unwrap().contains("cost      unknown"), "the empty prefix has all keys");
         for wrong in ["rpc=Rage", "client=nobody", "objects=many", "kye=a", "prefix=yes", "key=%zz", "key=%ff", "key=%"]
         {
