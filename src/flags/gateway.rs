@@ -52,7 +52,7 @@ pub fn load(args: &[String], env: &Environment) -> Result<Invocation<GatewayConf
     if !settings.from_kubeadm.is_empty() {
         let dir = settings.from_kubeadm.clone();
         match kubeadm::complete(&dir, &flags, &mut settings, &mut origins) {
-            Ok(warning) => notices.extend(warning),
+            Ok(warnings) => notices.extend(warnings),
             Err(error) => {
                 let problems = vec![Problem::new(error)];
                 return Err(Box::new(Failure { problems, notices, kind: FailureKind::Invalid }));

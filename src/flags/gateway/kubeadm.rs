@@ -57,22 +57,22 @@ impl Manifest {
     }
 }
 
-/// Sets all flags that still have their default. `dir` is usually `/etc/kubernetes`. Returns a warning if the
-/// next start may not find the endpoints.
+/// Sets all flags that still have their default. `dir` is usually `/etc/kubernetes`. Returns warnings about
+/// settings that do not fit the manifests.
 pub(super) fn complete(
     dir: &str,
     flags: &[Flag<GatewaySettings>],
     settings: &mut GatewaySettings,
     origins: &mut [Origin],
-) -> Result<Option<Notice>, String> {
+) -> Result<Vec<Notice>, String> {
     let index_of = |name| flags.iter().position(|flag| flag.name == name).expect("invariant: the flag is in the table");
     let own: Vec<String> = match origins[index_of("listen-client-urls")] {
         Origin::Default => vec![LISTEN.to_owned()],
         _ => Url::strings(&settings.listen_client_urls),
     };
     let finds_endpoints = origins[index_of("endpoints")] == Origin::Default;
-    let etcd = Manifest::read(Path::new(dir), "etcd");
-    for (name, value) in read_settings(Path::new(dir), &etcd, &own) {
+    let [api_server, etcd] = ["kube-apiserver", "etcd"].map(|name| Manifest::read(Path::new(dir), name));
+    for (name, value) in read_settings(Path::new(dir), &api_server, &etcd, &own) {
         let index = index_of(name);
         if origins[index] == Origin::Default {
             flags[index].slot.set(settings, &value).map_err(|error| format!("{dir}: --{name} {value}: {error}"))?;
@@ -84,7 +84,19 @@ pub(super) fn complete(
                    set --endpoints";
     let warning =
         Notice::new(Level::Warn, message).with("endpoints", settings.endpoints.join(",")).with("local", &local);
-    Ok((finds_endpoints && settings.endpoints != [local]).then_some(warning))
+    let loses_endpoints = (finds_endpoints && settings.endpoints != [local]).then_some(warning);
+    Ok(loses_endpoints.into_iter().chain(check_prefix(&api_server, &settings.policy)).collect())
+}
+
+/// Warns if a policy file names Kubernetes' usual prefix, and not the one that this API server uses.
+fn check_prefix(api_server: &Manifest, policy_file: &str) -> Option<Notice> {
+    let prefix = api_server.argument("--etcd-prefix").filter(|prefix| is_literal(prefix))?;
+    let prefix = format!("/{}/", prefix.trim_matches('/'));
+    let policy = fs::read_to_string(policy_file).ok()?;
+    let message =
+        "the policy's rules and quotas for /registry/ miss the API server's keys; replace that prefix in the file";
+    (policy.contains("/registry/") && !policy.contains(&prefix))
+        .then(|| Notice::new(Level::Warn, message).with("policy", policy_file).with("etcd-prefix", &prefix))
 }
 
 /// Returns the client URL of the etcd on this node.
@@ -106,8 +118,7 @@ fn comparable(url: &str) -> String {
 
 /// Returns a value for each flag, read from the directory. If the API server already uses the gateway, its manifest
 /// contains one of the gateway's addresses `own`. Those are not used as upstream.
-fn read_settings(dir: &Path, etcd: &Manifest, own: &[String]) -> Vec<(&'static str, String)> {
-    let api_server = Manifest::read(dir, "kube-apiserver");
+fn read_settings(dir: &Path, api_server: &Manifest, etcd: &Manifest, own: &[String]) -> Vec<(&'static str, String)> {
     let argument = |name: &str| api_server.argument(name).map(str::to_owned);
     let servers = argument("--etcd-servers").unwrap_or_default();
     let is_other = |server: &&str| !server.is_empty() && !own.iter().any(|own| comparable(own) == comparable(server));
@@ -194,23 +205,41 @@ mod tests {
         assert_eq!(endpoints(LISTEN, &[]), ["https://127.0.0.1:4001"]);
     }
 
-    /// Returns the settings for these manifests, and whether there is a warning.
-    fn completed(api_server: &str, etcd: &str) -> (GatewaySettings, bool) {
+    /// Returns the settings for these manifests and this policy, and whether there is a warning.
+    fn completed(api_server: &str, etcd: &str, policy: &str) -> (GatewaySettings, bool) {
         let dir = tempfile::tempdir().expect("a folder");
         fs::create_dir(dir.path().join("manifests")).expect("made");
         for (name, argument) in [("kube-apiserver", api_server), ("etcd", etcd)] {
             fs::write(dir.path().join(format!("manifests/{name}.yaml")), format!("- {argument}\n")).expect("written");
         }
         let (flags, mut settings) = (crate::flags::gateway::flags(), GatewaySettings::default());
+        settings.policy = dir.path().join("policy.yaml").display().to_string();
+        fs::write(&settings.policy, policy).expect("written");
         let mut origins = vec![Origin::Default; flags.len()];
-        let warning = complete(&dir.path().display().to_string(), &flags, &mut settings, &mut origins);
-        (settings, warning.expect("valid").is_some())
+        let warnings = complete(&dir.path().display().to_string(), &flags, &mut settings, &mut origins);
+        (settings, !warnings.expect("valid").is_empty())
     }
 
     #[test]
     fn endpoints_that_the_next_start_would_not_find_get_a_warning() {
         for (servers, warns) in [(ETCD, false), (LISTEN, false), ("https://10.0.0.1:2379", true)] {
-            assert_eq!(completed(&format!("--etcd-servers={servers}"), "etcd").1, warns, "{servers}");
+            assert_eq!(completed(&format!("--etcd-servers={servers}"), "etcd", "").1, warns, "{servers}");
+        }
+    }
+
+    #[test]
+    fn a_policy_for_another_prefix_than_the_api_servers_gets_a_warning() {
+        for (argument, prefix, warns) in [
+            ("kube-apiserver", "/registry/", false),
+            ("--etcd-prefix=registry", "/registry/", false),
+            ("--etcd-prefix=$(PREFIX)", "/registry/", false),
+            ("--etcd-prefix=/blue", "/registry/", true),
+            ("--etcd-prefix=/registry/blue", "/registry/", true),
+            ("--etcd-prefix=/registry/blue/", "/registry/blue/", false),
+            ("--etcd-prefix=/blue", "/cilium/", false),
+        ] {
+            let policy = format!("prefix: {prefix}events/");
+            assert_eq!(completed(argument, "etcd", &policy).1, warns, "{argument} {prefix}");
         }
     }
 
@@ -225,7 +254,7 @@ mod tests {
             ("--watch-progress-notify-interval=$(INTERVAL)", 5),
             ("--experimental-watch-progress-notify-interval=9s", 9),
         ] {
-            assert_eq!(completed("", argument).0.watch_progress_notify_interval.to_std().as_secs(), seconds);
+            assert_eq!(completed("", argument, "").0.watch_progress_notify_interval.to_std().as_secs(), seconds);
         }
     }
 }
