@@ -2,6 +2,7 @@
 
 use std::{
     fs,
+    io::Read as _,
     path::{Path, PathBuf},
     time::{Duration, SystemTime},
 };
@@ -22,9 +23,9 @@ pub(super) struct Backup {
 
 /// The endings of files that backup jobs leave beside their backups. A backup may be compressed or encrypted, and
 /// may be readable only by root, so its content may not tell.
-const NO_BACKUPS: [&str; 17] = [
+const NO_BACKUPS: [&str; 20] = [
     "part", "tmp", "lock", "pid", "log", "err", "out", "txt", "md", "json", "yaml", "yml", "conf", "sh", "md5",
-    "sha256", "sum",
+    "sha256", "sum", "csv", "html", "prom",
 ];
 
 /// The smallest size of a backup. An empty snapshot has 20 KiB, and several hundred bytes when it is compressed.
@@ -38,6 +39,12 @@ fn may_be_backup(name: &str) -> bool {
     let unrotated = unpacked.trim_end_matches(|c: char| c.is_ascii_digit() || c == '.' || c == '-');
     let is_other = |name: &str| name.rsplit_once('.').is_some_and(|(_, end)| NO_BACKUPS.contains(&end));
     !(name.starts_with('.') || is_other(name) || is_other(unrotated))
+}
+
+/// Returns true if a file begins with zeros, as one does whose data was lost in a power cut.
+fn is_unwritten(path: &Path) -> bool {
+    let mut start = [0; BACKUP_BYTES_MIN as usize];
+    fs::File::open(path).and_then(|mut file| file.read_exact(&mut start)).is_ok() && start.iter().all(|byte| *byte == 0)
 }
 
 /// Returns the time, name and size of each backup in a directory, and `depth` levels below it.
@@ -67,7 +74,8 @@ pub(super) fn newest_backup(dir: &Path) -> Backup {
     let unread = fs::read_dir(dir).err().map(|error| error.to_string());
     let mut backup = Backup { dir: dir.to_owned(), unread, ..Backup::default() };
     for (modified, name, size) in files.into_iter().rev() {
-        if !is_cut_off(&dir.join(&name)) {
+        let path = dir.join(&name);
+        if !is_cut_off(&path) && !is_unwritten(&path) {
             backup.newest = Some((name, now.duration_since(modified).unwrap_or_default(), size));
             break;
         }
@@ -82,12 +90,27 @@ mod tests {
 
     use super::*;
 
+    /// Writes a file that could be an encrypted backup.
+    fn write_backup(path: &Path, modified: SystemTime) {
+        fs::write(path, [1; 1001]).unwrap();
+        fs::File::open(path).unwrap().set_modified(modified).unwrap();
+    }
+
+    #[test]
+    fn a_file_of_zeros_is_no_backup() {
+        let dir = tempfile::tempdir().unwrap();
+        write_backup(&dir.path().join("old.db"), SystemTime::UNIX_EPOCH);
+        fs::write(dir.path().join("new.db"), vec![0; 20_512]).unwrap();
+        let backup = newest_backup(dir.path());
+        assert_eq!((backup.newest.unwrap().0.as_str(), backup.cut_off.as_deref()), ("old.db", Some("new.db")));
+    }
+
     #[test]
     fn a_backup_may_lie_in_a_folder_and_the_output_of_its_job_is_none() {
         let dir = tempfile::tempdir().unwrap();
         fs::create_dir(dir.path().join("monday")).unwrap();
-        for (name, size) in [("monday/a.db", 20_000), ("z.err", 20_000), ("z.db.gz", 20)] {
-            fs::write(dir.path().join(name), vec![0; size]).unwrap();
+        for (name, size) in [("monday/a.db", 20_000), ("z.err", 20_000), ("z.csv", 20_000), ("z.db.gz", 20)] {
+            fs::write(dir.path().join(name), vec![1; size]).unwrap();
         }
         assert_eq!(newest_backup(dir.path()).newest.unwrap().0, "monday/a.db");
     }
@@ -106,8 +129,7 @@ mod tests {
     fn a_file_from_the_future_does_not_hide_an_old_backup() {
         let (dir, year) = (tempfile::tempdir().unwrap(), Duration::from_hours(365 * 24));
         for (name, time) in [("old.db", SystemTime::now() - year), ("future.db", SystemTime::now() + year)] {
-            let file = fs::File::create(dir.path().join(name)).unwrap();
-            file.set_len(20_000).and_then(|()| file.set_modified(time)).unwrap();
+            write_backup(&dir.path().join(name), time);
         }
         assert_eq!(newest_backup(dir.path()).newest.unwrap().0, "old.db");
     }
@@ -119,8 +141,7 @@ mod tests {
         drop(Db::open(&path, Options::default()).unwrap());
         let db = fs::read(&path).unwrap();
         let snapshot = [&db[..], &[0; 32]].concat();
-        let old = fs::File::create(dir.path().join("encrypted")).unwrap();
-        old.set_len(1001).and_then(|()| old.set_modified(SystemTime::UNIX_EPOCH)).unwrap();
+        write_backup(&dir.path().join("encrypted"), SystemTime::UNIX_EPOCH);
         let found = |len: usize| {
             fs::write(&path, &snapshot[..len]).unwrap();
             let backup = newest_backup(dir.path());

@@ -14,7 +14,7 @@ use forebay_storage::{
     disk::{Disk as _, OsDisk},
     schema,
 };
-use forebay_utl::check;
+use forebay_utl::{check, files};
 
 /// The facts about one data directory.
 #[derive(Clone, Debug, Default)]
@@ -22,22 +22,29 @@ pub(super) struct DataDir {
     pub(super) path: PathBuf,
     /// The directory of the WAL, if it is not in the data directory.
     pub(super) wal_dir: Option<PathBuf>,
-    /// Why this is not a data directory.
-    pub(super) missing: Option<String>,
-    /// True if `heal` has made the directory, and its member has not run yet.
-    pub(super) is_healed: bool,
-    /// A path that the current user may not read.
-    pub(super) forbidden: Option<PathBuf>,
-    /// True if a process has the db file open.
-    pub(super) is_in_use: bool,
-    /// Why the db file cannot be read.
-    pub(super) db_error: Option<String>,
-    pub(super) db: Option<DbContent>,
-    /// The first problem that `utl check` finds in the keys or the log.
-    pub(super) check_error: Option<String>,
+    pub(super) state: DirState,
     pub(super) wal_segments: usize,
     /// Free bytes on the disk of the directory.
     pub(super) free_bytes: Option<u64>,
+}
+
+/// What a data directory turned out to be.
+#[derive(Clone, Debug, Default)]
+pub(super) enum DirState {
+    /// It is no data directory, because this db file does not exist.
+    Missing(PathBuf),
+    /// The current user may not read this path.
+    Forbidden(PathBuf),
+    /// `heal` has made it, and its member has not run yet.
+    #[default]
+    Healed,
+    /// A process has the db file open.
+    InUse,
+    /// The db file cannot be read, for this reason.
+    DamagedDb(String),
+    /// `utl check` finds this problem in the keys or the log.
+    FailedCheck(String),
+    Readable(DbContent),
 }
 
 /// The content of the db file.
@@ -51,48 +58,38 @@ pub(super) struct DbContent {
 }
 
 pub(super) fn inspect(path: &Path, wal_dir: Option<&Path>) -> DataDir {
+    let wal = wal_dir.map_or_else(|| files::wal_dir(path), Path::to_owned);
+    let db = files::snap_dir(path).join("db");
     let mut found = DataDir { path: path.to_owned(), wal_dir: wal_dir.map(Path::to_owned), ..DataDir::default() };
-    let (wal, db) = (wal_dir.map_or_else(|| path.join("member/wal"), Path::to_owned), path.join("member/snap/db"));
-    match fs::metadata(&db) {
-        Ok(metadata) if metadata.is_file() => {}
-        Err(error) if is_forbidden(&error) => {
-            found.forbidden = Some(db);
-            return found;
-        }
-        _ if check::is_healed(path, wal_dir) => found.is_healed = true,
-        _ => {
-            found.missing = Some(format!("{} does not exist", db.display()));
-            return found;
-        }
-    }
-    match fs::read_dir(&wal) {
-        Err(error) if is_forbidden(&error) => {
-            found.forbidden = Some(wal);
-            return found;
-        }
-        names => {
-            let names = names.into_iter().flatten().flatten();
-            found.wal_segments = names.filter(|name| name.path().extension().is_some_and(|end| end == "wal")).count();
-        }
-    }
+    let has_db = match fs::metadata(&db) {
+        Ok(metadata) if metadata.is_file() => true,
+        Err(error) if is_forbidden(&error) => return DataDir { state: DirState::Forbidden(db), ..found },
+        _ if check::is_healed(path, wal_dir) => false,
+        _ => return DataDir { state: DirState::Missing(db), ..found },
+    };
+    let names = match fs::read_dir(&wal) {
+        Err(error) if is_forbidden(&error) => return DataDir { state: DirState::Forbidden(wal), ..found },
+        names => names.into_iter().flatten().flatten(),
+    };
+    found.wal_segments = names.filter(|name| name.path().extension().is_some_and(|end| end == "wal")).count();
     found.free_bytes = OsDisk.space(path).ok().map(|space| space.free);
-    if found.is_healed {
-        return found;
-    }
-    match Db::open(&db, Options { read_only: true, ..Options::default() }) {
-        Ok(db) => match content(&db) {
-            Ok(content) => found.db = Some(content),
-            Err(error) => found.db_error = Some(error.to_string()),
-        },
-        Err(Error::Locked { .. }) => found.is_in_use = true,
-        Err(Error::Io { source, .. }) if is_forbidden(&source) => found.forbidden = Some(db),
-        Err(error) => found.db_error = Some(error.to_string()),
-    }
-    if found.db.is_some() && found.wal_segments > 0 {
-        let checked = check::must_be_whole(path, wal_dir, Duration::from_secs(1));
-        found.check_error = checked.err().map(|error| error.to_string());
+    found.state = if has_db { read_db(db) } else { DirState::Healed };
+    if matches!(found.state, DirState::Readable(_))
+        && found.wal_segments > 0
+        && let Err(error) = check::must_be_whole(path, wal_dir, Duration::from_secs(1))
+    {
+        found.state = DirState::FailedCheck(error.to_string());
     }
     found
+}
+
+fn read_db(path: PathBuf) -> DirState {
+    match Db::open(&path, Options { read_only: true, ..Options::default() }) {
+        Ok(db) => content(&db).map_or_else(|error| DirState::DamagedDb(error.to_string()), DirState::Readable),
+        Err(Error::Locked { .. }) => DirState::InUse,
+        Err(Error::Io { source, .. }) if is_forbidden(&source) => DirState::Forbidden(path),
+        Err(error) => DirState::DamagedDb(error.to_string()),
+    }
 }
 
 fn is_forbidden(error: &io::Error) -> bool {

@@ -10,7 +10,7 @@ use super::{
 use crate::{
     doctor::{
         command::{on_host, shell},
-        data_dir::DataDir,
+        data_dir::{DataDir, DirState},
         facts::{Endpoint, Facts, host},
         file_metrics::NEWEST_BACKUP,
         log::LogSummary,
@@ -24,57 +24,51 @@ pub(super) fn data_dir(found: &DataDir) -> Vec<Finding> {
     let path = &shell(&found.path.display().to_string());
     let wal_dir = found.wal_dir.as_ref().map(|dir| shell(&dir.display().to_string()));
     let wal_flag = wal_dir.as_ref().map(|dir| format!(" --wal-dir {dir}")).unwrap_or_default();
-    if let Some(missing) = &found.missing {
-        return vec![fail("data-dir", missing.clone(), format!("ls -laR {path}"))];
-    }
-    if let Some(forbidden) = &found.forbidden {
-        let evidence = format!("{} cannot be read as this user", forbidden.display());
-        return vec![skip("data-dir", evidence, format!("sudo forebay doctor --data-dir {path}{wal_flag}"))];
-    }
-    let mut findings = Vec::new();
-    if found.is_healed {
-        findings.push(pass("data-dir", format!("there is no db file yet: {}", forebay_utl::check::HEALED)));
-    }
-    if found.is_in_use {
-        findings.push(skip(
+    // The output of `utl check` names the command that repairs the directory.
+    let check = format!("forebay utl check {path}{wal_flag}");
+    let state = match &found.state {
+        DirState::Missing(db) => {
+            fail("data-dir", format!("{} does not exist", db.display()), format!("ls -laR {path}"))
+        }
+        DirState::Forbidden(forbidden) => {
+            let evidence = format!("{} cannot be read as this user", forbidden.display());
+            skip("data-dir", evidence, format!("sudo forebay doctor --data-dir {path}{wal_flag}"))
+        }
+        DirState::Healed => pass("data-dir", format!("there is no db file yet: {}", forebay_utl::check::HEALED)),
+        DirState::InUse => skip(
             "data-dir",
             format!("{path} is in use: examine the running member instead"),
             "forebay doctor --endpoints 127.0.0.1:2379",
-        ));
-    }
-    if let Some(error) = &found.db_error {
-        // The output of `utl check` names the command that repairs the directory.
-        let next = format!("forebay utl check {path}{wal_flag}");
-        findings.push(fail("data-dir", format!("the db file is damaged: {error}"), next));
-    }
-    if let Some(error) = &found.check_error {
-        findings.push(fail("data-dir", error.clone(), format!("forebay utl check {path}{wal_flag}")));
-    } else if let Some(db) = &found.db {
-        let evidence = format!(
-            "every page of the db file is valid: {} keys at revision {}, {} of {} in use, {} WAL files",
-            db.keys,
-            db.revision,
-            bytes(db.in_use as f64),
-            bytes(db.size as f64),
-            found.wal_segments
-        );
-        findings.push(match (found.wal_segments, db.alarms) {
-            (0, _) if let Some(dir) = &wal_dir => {
-                fail("data-dir", format!("there is no WAL in {dir}"), format!("ls -la {dir}"))
-            }
-            (0, _) => fail(
+        ),
+        DirState::DamagedDb(error) => fail("data-dir", format!("the db file is damaged: {error}"), check),
+        DirState::FailedCheck(error) => fail("data-dir", error.clone(), check),
+        DirState::Readable(_) if found.wal_segments == 0 => match wal_dir {
+            Some(dir) => fail("data-dir", format!("there is no WAL in {dir}"), format!("ls -la {dir}")),
+            None => fail(
                 "data-dir",
                 format!("there is no WAL beside the db file of {path}; if the member has --wal-dir, give it here too"),
                 format!("ls -laR {path}"),
             ),
-            (_, 0) => pass("data-dir", evidence),
-            _ => warn("data-dir", format!("{evidence}; an alarm is raised"), "forebay ctl alarm list"),
-        });
-    }
-    if let Some(free) = found.free_bytes.filter(|free| *free < 1 << 30) {
-        findings.push(warn("disk", format!("{} free in {path}", bytes(free as f64)), format!("df -h {path}")));
-    }
-    findings
+        },
+        DirState::Readable(db) => {
+            let evidence = format!(
+                "every page of the db file is valid: {} keys at revision {}, {} of {} in use, {} WAL files",
+                db.keys,
+                db.revision,
+                bytes(db.in_use as f64),
+                bytes(db.size as f64),
+                found.wal_segments
+            );
+            match db.alarms {
+                0 => pass("data-dir", evidence),
+                _ => warn("data-dir", format!("{evidence}; an alarm is raised"), "forebay ctl alarm list"),
+            }
+        }
+    };
+    let little_free = found.free_bytes.filter(|free| *free < 1 << 30);
+    let disk =
+        little_free.map(|free| warn("disk", format!("{} free in {path}", bytes(free as f64)), format!("df -h {path}")));
+    std::iter::once(state).chain(disk).collect()
 }
 
 pub(super) fn log(log: &LogSummary) -> Finding {

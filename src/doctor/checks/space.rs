@@ -117,14 +117,16 @@ pub(super) fn space(facts: &Facts) -> Finding {
     let shrink = if is_fragmented { defrag } else { shrink };
     let evidence =
         if percent >= 80 || is_fragmented && status.is_learner { evidence + &about_learners } else { evidence };
+    let show_status = facts.access.ctl(&endpoint.url, "endpoint status -w table");
     match percent {
         80.. if !is_member(endpoint) && status.quota.is_none() => {
             let evidence = format!("{evidence}; the quota is assumed, because no member has told it");
-            warn("space", evidence, facts.access.ctl(&endpoint.url, "endpoint status -w table"))
+            warn("space", evidence, show_status)
         }
         95.. => fail("space", evidence, shrink),
         80..95 => warn("space", evidence, shrink),
-        _ if is_fragmented && status.is_learner => warn("space", evidence, shrink),
+        // A defrag of the voters would block them, and do nothing for the learner.
+        _ if is_fragmented && status.is_learner => warn("space", evidence, show_status),
         _ if is_fragmented => warn("space", evidence, facts.access.ctl(&endpoint.url, &format!("defrag {PATIENT}"))),
         _ => pass("space", evidence),
     }

@@ -14,7 +14,7 @@ use serde_json::json;
 use super::*;
 use crate::doctor::{
     backups::Backup,
-    data_dir::DataDir,
+    data_dir::{DataDir, DirState},
     facts::{Alarm, Member},
     log::LogSummary,
     machine::Machine,

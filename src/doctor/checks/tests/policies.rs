@@ -30,16 +30,16 @@ fn policies_that_should_be_equal_and_are_not_are_found() {
 
 #[test]
 fn a_good_file_that_is_not_active_passes_with_a_remark() {
-    let evidence = |digest: &str| {
+    let evidence = |digest: Option<&str>| {
         let finding = found("policy", |facts| {
-            (facts.policy, facts.policy_digest) = (Some((PathBuf::from("p.yaml"), 0, 0)), Some(digest.to_owned()));
+            (facts.policy, facts.policy_digest) = (Some((PathBuf::from("p.yaml"), 0, 0)), digest.map(str::to_owned));
             facts.endpoints[0].page = Some(MetricsPage::parse(&info(["p", "1", ""])));
         });
         assert_eq!(finding.verdict, CheckStatus::Pass);
         finding.evidence
     };
-    assert_eq!(evidence("1"), "p.yaml is good");
-    assert_eq!(evidence("2"), "p.yaml is good, but http://10.0.0.1:2379 uses p with the digest 1");
+    assert_eq!([Some("1"), None].map(evidence), ["p.yaml is good"; 2]);
+    assert_eq!(evidence(Some("2")), "p.yaml is good, but http://10.0.0.1:2379 uses p with the digest 1");
 }
 
 #[test]

@@ -108,15 +108,15 @@ fn slow_reads_disks_networks_and_machines_are_found() {
 fn a_data_directory_that_is_missing_damaged_or_in_use_is_found() {
     let dir = |found: DataDir| move |facts: &mut Facts| facts.data_dir = Some(found);
     assert_eq!(
-        verdict("data-dir", dir(DataDir { missing: Some("no db".into()), ..DataDir::default() })),
+        verdict("data-dir", dir(DataDir { state: DirState::Missing("member/snap/db".into()), ..DataDir::default() })),
         CheckStatus::Fail
     );
     assert_eq!(
-        verdict("data-dir", dir(DataDir { db_error: Some("page 3".into()), ..DataDir::default() })),
+        verdict("data-dir", dir(DataDir { state: DirState::DamagedDb("page 3".into()), ..DataDir::default() })),
         CheckStatus::Fail
     );
-    let forbidden = DataDir { forbidden: Some("member/snap/db".into()), ..DataDir::default() };
+    let forbidden = DataDir { state: DirState::Forbidden("member/snap/db".into()), ..DataDir::default() };
     assert_eq!(verdict("data-dir", dir(forbidden)), CheckStatus::Skip);
-    assert_eq!(verdict("data-dir", dir(DataDir { is_in_use: true, ..DataDir::default() })), CheckStatus::Skip);
+    assert_eq!(verdict("data-dir", dir(DataDir { state: DirState::InUse, ..DataDir::default() })), CheckStatus::Skip);
     assert_eq!(verdict("disk", dir(DataDir { free_bytes: Some(9), ..DataDir::default() })), CheckStatus::Warn);
 }

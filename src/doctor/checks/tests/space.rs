@@ -50,6 +50,8 @@ fn space_that_runs_out_is_found() {
     assert_eq!(verdict("space", |facts| status(facts).db_size = (2 << 30) / 100 * 97), CheckStatus::Fail);
     let fragmented = |facts: &mut Facts| status(facts).db_size = 400 << 20;
     assert!(found("space", fragmented).next.expect("a command").contains("defrag --command-timeout"));
+    let learner = found("space", |facts| (status(facts).db_size, status(facts).is_learner) = (400 << 20, true));
+    assert!(learner.evidence.contains("utl defrag") && !learner.next.expect("a command").contains("defrag"));
     let compacts = |in_use: u64| {
         let finding =
             found("space", |facts| (status(facts).db_size, status(facts).db_size_in_use) = (1900 << 20, in_use));
