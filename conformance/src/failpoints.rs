@@ -124,7 +124,7 @@ pub async fn run(names: &[String], repetitions: usize, seed: u64) -> anyhow::Res
 /// Ends a member without files at each failpoint that only such a member reaches.
 pub async fn run_new() -> anyhow::Result<()> {
     for name in FIRST_START_FAILPOINTS {
-        let mut cluster = Cluster::unstarted(&[TargetKind::Server], &[])?;
+        let mut cluster = Cluster::unstarted(&[TargetKind::Server])?;
         cluster.spawn_with(0, &[("FOREBAY_FAILPOINT", name)])?;
         ensure!(ends_within(&mut cluster, 0, LIMIT).await?, "no member ended at {name}");
         cluster.restart_as(0, TargetKind::Server).await.with_context(|| format!("after {name}"))?;

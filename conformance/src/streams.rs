@@ -240,8 +240,8 @@ impl KeepAliveStream {
 
 impl Session {
     /// Records all messages of a stream.
-    pub fn record_watch(&mut self, what: &str, stream: &WatchStream, comparison: WatchComparison) {
-        let tree = stream.tree_by(&self.names, |_| comparison);
+    pub fn record_watch(&mut self, what: &str, stream: &WatchStream) {
+        let tree = stream.tree_by(&self.names, |_| WatchComparison::Messages);
         self.note(format!("watch: {what}"), tree);
     }
 }

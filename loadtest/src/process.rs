@@ -105,6 +105,11 @@ pub fn rss_of(process: u32) -> anyhow::Result<u64> {
     memory(process, "VmRSS:")
 }
 
+/// The highest resident memory of a process so far, in bytes.
+pub fn peak_resident_of(process: u32) -> anyhow::Result<u64> {
+    memory(process, "VmHWM:")
+}
+
 /// The part of a process's resident memory that the system cannot take back, in bytes.
 pub fn anonymous_of(process: u32) -> anyhow::Result<u64> {
     memory(process, "RssAnon:")
@@ -112,7 +117,7 @@ pub fn anonymous_of(process: u32) -> anyhow::Result<u64> {
 
 /// The highest value of [`anonymous_of`] so far. It assumes that the resident pages of files have not changed since.
 pub fn peak_anonymous_of(process: u32) -> anyhow::Result<u64> {
-    Ok(memory(process, "VmHWM:")?.saturating_sub(memory(process, "RssFile:")?))
+    Ok(peak_resident_of(process)?.saturating_sub(memory(process, "RssFile:")?))
 }
 
 fn memory(process: u32, of: &str) -> anyhow::Result<u64> {

@@ -9,7 +9,7 @@ use std::{
 };
 
 use anyhow::{Context as _, ensure};
-use forebay_loadtest::process::free_address;
+use forebay_loadtest::process::{free_address, peak_resident_of};
 use forebay_proto::etcdserverpb::{RangeRequest, kv_client::KvClient};
 use tonic::transport::Endpoint;
 
@@ -80,12 +80,7 @@ impl Cluster {
 
     /// Returns the sum of the processes' memory peaks since the last reset.
     pub(super) fn memory_peak(&self) -> u64 {
-        let peak = |child: &Child| {
-            let status = fs::read_to_string(format!("/proc/{}/status", child.id())).ok()?;
-            let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:"))?;
-            line.split_whitespace().next()?.parse::<u64>().ok()
-        };
-        self.processes.iter().filter_map(peak).sum::<u64>() << 10
+        self.processes.iter().filter_map(|child| peak_resident_of(child.id()).ok()).sum()
     }
 
     fn spawn(&mut self, mut command: Command, log: &Path) -> anyhow::Result<()> {

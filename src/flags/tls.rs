@@ -52,11 +52,11 @@ pub fn weak_suites_notice(weak_suites: &[&str]) -> Notice {
 
 /// Reports flags that restrict clients but have no effect without a CA file. `restrictions` has each flag, and true if
 /// it is given.
-pub fn without_authority(prefix: &str, restrictions: &[(&str, bool)], problems: &mut Vec<Problem>) {
+pub fn without_authority(restrictions: &[(&str, bool)], problems: &mut Vec<Problem>) {
     for (flag, _) in restrictions.iter().filter(|(_, given)| *given) {
         problems.push(
-            Problem::new(format!("--{flag} cannot verify certificates without --{prefix}trusted-ca-file"))
-                .hint(format!("set --{prefix}trusted-ca-file to the CA that signs the certificates")),
+            Problem::new(format!("--{flag} cannot verify certificates without --trusted-ca-file"))
+                .hint("set --trusted-ca-file to the CA that signs the certificates"),
         );
     }
 }

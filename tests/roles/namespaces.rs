@@ -4,20 +4,12 @@ use forebay_edge::tls::{
     ClientOptions, Connector, ServerVerification,
     test_ca::{Authority, CertificateSpec},
 };
-use serde_json::Value;
 use tokio::net::TcpStream;
 
 use crate::role::{Role, exchange, forebay, free_port, replace_policy, request};
 
 const POLICY: &str = "apiVersion: forebay.dev/v1beta1\nkind: TrafficPolicy\nspec:\n  namespaces:\n    \
                       - {name: team, subjects: [user=root], prefix: team/}\n";
-
-/// Logs in as root, and returns the token.
-async fn log_in(at: &Role) -> String {
-    let answer = at.ask_plain("/v3/auth/authenticate", r#"{"name":"root","password":"secret"}"#).await;
-    let body = answer.lines().find_map(|line| serde_json::from_str::<Value>(line).ok().filter(Value::is_object));
-    body.and_then(|body| Some(body["token"].as_str()?.to_owned())).expect(&answer)
-}
 
 #[tokio::test]
 async fn no_token_of_a_user_reads_outside_its_namespace() {
@@ -35,13 +27,13 @@ async fn no_token_of_a_user_reads_outside_its_namespace() {
 
     let read =
         async |token: &str| gateway.ask_with("/v3/kv/range", &[("Authorization", token)], r#"{"key":"a2V5"}"#).await;
-    let token = log_in(&gateway).await;
+    let token = gateway.log_in("root", "secret").await.unwrap();
     for sent in [&token, &format!("Bearer {token}")] {
         let answer = read(sent).await;
         // The value is `inside`.
         assert!(answer.contains("aW5zaWRl"), "{sent}: {answer}");
     }
-    let answer = read(&log_in(&member).await).await;
+    let answer = read(&member.log_in("root", "secret").await.unwrap()).await;
     assert!(answer.contains("etcdserver: invalid auth token"), "a token from elsewhere: {answer}");
 
     assert!(ctl(&gateway, "--user=root:secret compact 2").unwrap_err().contains("permission denied"));
@@ -102,7 +94,7 @@ async fn a_jwt_from_elsewhere_has_its_user_and_a_forged_one_has_none() {
     let read =
         async |token: &str| gateway.ask_with("/v3/kv/range", &[("Authorization", token)], r#"{"key":"a2V5"}"#).await;
 
-    let token = log_in(&member).await;
+    let token = member.log_in("root", "secret").await.unwrap();
     for _ in 0..2 {
         let answer = gateway.ask_with("/v3/lease/grant", &[("Authorization", &token)], r#"{"TTL":60}"#).await;
         assert!(answer.contains(r#""TTL":"60""#), "root is exempt from the rule: {answer}");
@@ -174,8 +166,8 @@ async fn up_knows_the_user_of_a_simple_token_from_another_member() {
             .expect(words);
     }
     // This login waits until the second member has enabled auth.
-    log_in(&members[1]).await;
-    let token = log_in(&members[0]).await;
+    members[1].log_in("root", "secret").await.unwrap();
+    let token = members[0].log_in("root", "secret").await.unwrap();
     let answer = members[1].ask_with("/v3/kv/range", &[("Authorization", &token)], r#"{"key":"a2V5"}"#).await;
     assert!(answer.contains("aW5zaWRl"), "the value is `inside`: {answer}");
 }

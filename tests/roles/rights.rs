@@ -150,12 +150,6 @@ async fn start(dir: &Path) -> [Role; 2] {
     [server, gateway]
 }
 
-async fn log_in(role: &Role, name: &str) -> String {
-    let answer = role.ask_plain("/v3/auth/authenticate", &format!(r#"{{"name":"{name}","password":"{name}"}}"#)).await;
-    let token = answer.split_once(r#""token":""#).and_then(|(_, rest)| rest.split_once('"'));
-    token.unwrap_or_else(|| panic!("{name} is not let in: {answer}")).0.to_owned()
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn each_method_checks_permissions_on_every_access_path() {
     table::check();
@@ -163,7 +157,8 @@ async fn each_method_checks_permissions_on_every_access_path() {
     let [server, gateway] = start(dir.path()).await;
     let mut tokens = vec![None, Some(BAD_TOKEN.to_owned())];
     for name in CALLERS.iter().skip(tokens.len()) {
-        tokens.push(Some(log_in(&server, name.split(',').next().expect("a name")).await));
+        let name = name.split(',').next().expect("a name");
+        tokens.push(Some(server.log_in(name, name).await.unwrap()));
     }
     let unused_since = Instant::now();
     let root = tokens.last().cloned().flatten().expect("root is the last");

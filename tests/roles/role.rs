@@ -182,6 +182,14 @@ impl Role {
         let more: String = fields.iter().map(|(name, value)| format!("{name}: {value}\r\n")).collect();
         exchange(stream, &request(path, body).replacen("\r\n", &format!("\r\n{more}"), 1)).await
     }
+
+    /// Logs in. Returns the token, or the whole response if there is none.
+    pub async fn log_in(&self, name: &str, password: &str) -> Result<String, String> {
+        let body = format!(r#"{{"name":"{name}","password":"{password}"}}"#);
+        let answer = self.ask_plain("/v3/auth/authenticate", &body).await;
+        let token = answer.split_once(r#""token":""#).and_then(|(_, rest)| rest.split_once('"'));
+        token.map(|(token, _)| token.to_owned()).ok_or(answer)
+    }
 }
 
 /// Returns a client for HTTP/2 without TLS.

@@ -33,14 +33,6 @@ fn utl(args: &[&str]) -> Output {
     ran.expect("the binary runs")
 }
 
-/// Logs in. Returns the token, or the whole response if there is none.
-async fn log_in(role: &Role, name: &str, password: &str) -> Result<String, String> {
-    let body = format!(r#"{{"name":"{name}","password":"{password}"}}"#);
-    let answer = role.ask_plain("/v3/auth/authenticate", &body).await;
-    let token = answer.split_once(r#""token":""#).and_then(|(_, rest)| rest.split_once('"'));
-    token.map(|(token, _)| token.to_owned()).ok_or(answer)
-}
-
 /// Returns the response to a read of a key.
 async fn read(role: &Role, token: &str, key: &str) -> String {
     let fields: &[(&str, &str)] = if token.is_empty() { &[] } else { &[("Authorization", token)] };
@@ -85,7 +77,7 @@ async fn only_root_takes_a_snapshot_and_a_restore_keeps_users_and_permissions() 
     }
     let ran = utl(&["save", path, &endpoint, "--user=root:root"]);
     assert!(ran.status.success(), "{}", String::from_utf8_lossy(&ran.stderr));
-    let before = log_in(&asked, "alice", "alice").await.unwrap();
+    let before = asked.log_in("alice", "alice").await.unwrap();
     drop(asked);
 
     let (into, url) = (dir.path().join("restored"), format!("http://127.0.0.1:{peer}"));
@@ -101,11 +93,11 @@ async fn only_root_takes_a_snapshot_and_a_restore_keeps_users_and_permissions() 
     let restored = server(dir.path(), "restored", peer);
     assert!(read(&restored, "", FOO).await.contains("user name is empty"), "auth is on from the first request on");
     assert!(read(&restored, &before, FOO).await.contains("invalid auth token"), "a token is no part of it");
-    assert!(log_in(&restored, "alice", "guess").await.unwrap_err().contains("authentication failed"));
-    let alice = log_in(&restored, "alice", "alice").await.unwrap();
+    assert!(restored.log_in("alice", "guess").await.unwrap_err().contains("authentication failed"));
+    let alice = restored.log_in("alice", "alice").await.unwrap();
     assert!(read(&restored, &alice, FOO).await.contains(&format!(r#""value":"{FOO}""#)));
     assert!(read(&restored, &alice, BAR).await.contains("permission denied"));
-    let root = log_in(&restored, "root", "root").await.unwrap();
+    let root = restored.log_in("root", "root").await.unwrap();
     assert!(read(&restored, &root, BAR).await.contains(&format!(r#""value":"{BAR}""#)));
 }
 

@@ -6,7 +6,7 @@ use forebay_proto::{
 };
 
 use super::{Disturbed, cases, maintenance::wait_for_storage_version, requests::*};
-use crate::{session::Session, streams::WatchComparison};
+use crate::session::Session;
 
 cases! { "auth":
     users: "adding, listing, granting, deleting";
@@ -295,7 +295,7 @@ async fn watch_permissions(s: &mut Session) -> anyhow::Result<()> {
     set_up_auth(s).await;
     let mut stream = s.watch();
     stream.create(watch("a")).await;
-    s.record_watch("no token", &stream, WatchComparison::Messages);
+    s.record_watch("no token", &stream);
     s.metadata("token", UNKNOWN_TOKEN);
     let mut stream = s.watch();
     stream.create(watch("a")).await;
@@ -303,7 +303,7 @@ async fn watch_permissions(s: &mut Session) -> anyhow::Result<()> {
     // member has forgotten, and ends the stream.
     let is_rechecked = matches!(&stream.end, Some(Err(status)) if status.message().ends_with("must be checked again"));
     anyhow::ensure!(!is_rechecked, Disturbed);
-    s.record_watch("a bad token", &stream, WatchComparison::Messages);
+    s.record_watch("a bad token", &stream);
     s.remove_metadata("token");
     s.log_in("alice", "secret").await;
     let mut stream = s.watch();
@@ -313,7 +313,7 @@ async fn watch_permissions(s: &mut Session) -> anyhow::Result<()> {
     s.put(put("b", "seen")).await;
     stream.until_events(1, 1).await;
     stream.settle().await;
-    s.record_watch("alice", &stream, WatchComparison::Messages);
+    s.record_watch("alice", &stream);
     Ok(())
 }
 

@@ -3,7 +3,7 @@
 use forebay_proto::etcdserverpb::{self as pb, watch_request::RequestUnion};
 
 use super::{cases, requests::*};
-use crate::{session::Session, streams::WatchComparison};
+use crate::session::Session;
 
 cases! { "watch_create":
     ids_are_the_lowest_free: "ids chosen by the server skip those chosen by the client";
@@ -31,7 +31,7 @@ async fn ids_are_the_lowest_free(s: &mut Session) -> anyhow::Result<()> {
         stream.until_events(id, 1).await;
     }
     stream.settle().await;
-    s.record_watch("ids", &stream, WatchComparison::Messages);
+    s.record_watch("ids", &stream);
     Ok(())
 }
 
@@ -45,7 +45,7 @@ async fn ids_of_clients(s: &mut Session) -> anyhow::Result<()> {
         stream.until_events(id, 1).await;
     }
     stream.settle().await;
-    s.record_watch("ids", &stream, WatchComparison::Messages);
+    s.record_watch("ids", &stream);
     Ok(())
 }
 
@@ -63,7 +63,7 @@ async fn id_reuse_after_a_cancel(s: &mut Session) -> anyhow::Result<()> {
     stream.until_events(2, 1).await;
     stream.until_events(9, 1).await;
     stream.settle().await;
-    s.record_watch("ids", &stream, WatchComparison::Messages);
+    s.record_watch("ids", &stream);
     Ok(())
 }
 
@@ -89,7 +89,7 @@ async fn ranges(s: &mut Session) -> anyhow::Result<()> {
         s.put(put(key, key)).await;
     }
     stream.barrier(6).await;
-    s.record_watch("ranges", &stream, WatchComparison::Messages);
+    s.record_watch("ranges", &stream);
     Ok(())
 }
 
@@ -103,7 +103,7 @@ async fn unset_requests_are_ignored(s: &mut Session) -> anyhow::Result<()> {
     s.put(put("a", "1")).await;
     stream.until_events(0, 1).await;
     stream.settle().await;
-    s.record_watch("unset", &stream, WatchComparison::Messages);
+    s.record_watch("unset", &stream);
     Ok(())
 }
 
@@ -116,10 +116,10 @@ async fn start_revisions(s: &mut Session) -> anyhow::Result<()> {
         stream.create(pb::WatchCreateRequest { start_revision, ..watch("a") }).await;
     }
     stream.barrier(7).await;
-    s.record_watch("caught up", &stream, WatchComparison::Messages);
+    s.record_watch("caught up", &stream);
     s.put(put("a", "now")).await;
     stream.barrier(8).await;
-    s.record_watch("and live", &stream, WatchComparison::Messages);
+    s.record_watch("and live", &stream);
     Ok(())
 }
 
@@ -130,14 +130,14 @@ async fn start_in_the_future(s: &mut Session) -> anyhow::Result<()> {
     stream.create(pb::WatchCreateRequest { start_revision: 5, ..watch("a") }).await;
     stream.send_progress();
     stream.settle().await;
-    s.record_watch("waiting", &stream, WatchComparison::Messages);
+    s.record_watch("waiting", &stream);
     for n in 3..=6 {
         s.put(put("a", format!("{n}"))).await;
     }
     stream.until_events(0, 4).await;
     stream.until_events(1, 2).await;
     stream.barrier(6).await;
-    s.record_watch("reached", &stream, WatchComparison::Messages);
+    s.record_watch("reached", &stream);
     Ok(())
 }
 
@@ -166,7 +166,7 @@ async fn start_compacted(s: &mut Session) -> anyhow::Result<()> {
         stream.until_events(id, count).await;
     }
     stream.settle().await;
-    s.record_watch("compacted", &stream, WatchComparison::Messages);
+    s.record_watch("compacted", &stream);
     Ok(())
 }
 
@@ -183,7 +183,7 @@ async fn start_compacted_keeps_its_id(s: &mut Session) -> anyhow::Result<()> {
     stream.barrier(6).await;
     stream.create(pb::WatchCreateRequest { watch_id: 8, ..watch("a") }).await;
     stream.settle().await;
-    s.record_watch("the id", &stream, WatchComparison::Messages);
+    s.record_watch("the id", &stream);
     Ok(())
 }
 
@@ -198,7 +198,7 @@ async fn cancel(s: &mut Session) -> anyhow::Result<()> {
     s.put(put("b", "1")).await;
     stream.until_events(1, 1).await;
     stream.settle().await;
-    s.record_watch("cancel", &stream, WatchComparison::Messages);
+    s.record_watch("cancel", &stream);
     Ok(())
 }
 
@@ -213,7 +213,7 @@ async fn cancel_is_final(s: &mut Session) -> anyhow::Result<()> {
     s.put(put("a", "2")).await;
     stream.until_events(1, 2).await;
     stream.settle().await;
-    s.record_watch("final", &stream, WatchComparison::Messages);
+    s.record_watch("final", &stream);
     Ok(())
 }
 
@@ -227,7 +227,7 @@ async fn half_close(s: &mut Session) -> anyhow::Result<()> {
     }
     stream.until_events(0, 3).await;
     stream.settle().await;
-    s.record_watch("half closed", &stream, WatchComparison::Messages);
+    s.record_watch("half closed", &stream);
     Ok(())
 }
 
@@ -241,6 +241,6 @@ async fn header_of_created(s: &mut Session) -> anyhow::Result<()> {
     stream.send(Some(RequestUnion::CreateRequest(pb::WatchCreateRequest { start_revision: 9, ..watch("a") })));
     stream.until("four created messages", |stream| stream.seen.iter().filter(|seen| seen.created).count() == 4).await;
     stream.until_events(2, 1).await;
-    s.record_watch("created", &stream, WatchComparison::Messages);
+    s.record_watch("created", &stream);
     Ok(())
 }

@@ -3,7 +3,7 @@
 use forebay_proto::etcdserverpb as pb;
 
 use super::{cases, requests::*};
-use crate::{session::Session, streams::WatchComparison};
+use crate::session::Session;
 
 cases! { "watch_events":
     live: "one message for each revision, with its revision in the header";
@@ -42,7 +42,7 @@ async fn live(s: &mut Session) -> anyhow::Result<()> {
     s.put(put("a", "3")).await;
     stream.until_events(0, 5).await;
     stream.settle().await;
-    s.record_watch("live", &stream, WatchComparison::Messages);
+    s.record_watch("live", &stream);
     Ok(())
 }
 
@@ -55,7 +55,7 @@ async fn one_message_for_a_revision(s: &mut Session) -> anyhow::Result<()> {
     s.txn(always([put("b", "2").op(), del("missing").op(), put("x", "").op()])).await;
     s.txn(always([del_range("b", "c").op(), put("zz", "").op()])).await;
     stream.barrier(5).await;
-    s.record_watch("whole revisions", &stream, WatchComparison::Messages);
+    s.record_watch("whole revisions", &stream);
     Ok(())
 }
 
@@ -70,7 +70,7 @@ async fn catch_up(s: &mut Session) -> anyhow::Result<()> {
     stream.create(pb::WatchCreateRequest { start_revision: 6, ..watch_range("a", "c") }).await;
     stream.create(pb::WatchCreateRequest { start_revision: 3, ..watch("nobody") }).await;
     stream.barrier(12).await;
-    s.record_watch("caught up", &stream, WatchComparison::Messages);
+    s.record_watch("caught up", &stream);
     Ok(())
 }
 
@@ -111,7 +111,7 @@ async fn delete_events(s: &mut Session) -> anyhow::Result<()> {
     stream.until_events(0, 3).await;
     stream.create(pb::WatchCreateRequest { start_revision: 1, ..watch("a") }).await;
     stream.until_events(1, 3).await;
-    s.record_watch("deletes", &stream, WatchComparison::Messages);
+    s.record_watch("deletes", &stream);
     Ok(())
 }
 
@@ -128,7 +128,7 @@ async fn prev_kv(s: &mut Session) -> anyhow::Result<()> {
     stream.create(pb::WatchCreateRequest { prev_kv: true, start_revision: 1, ..watch("a") }).await;
     stream.barrier(6).await;
     stream.until_events(2, 6).await;
-    s.record_watch("the value before", &stream, WatchComparison::Messages);
+    s.record_watch("the value before", &stream);
     Ok(())
 }
 
@@ -141,7 +141,7 @@ async fn prev_kv_compacted(s: &mut Session) -> anyhow::Result<()> {
     let mut stream = s.watch_history().await?;
     stream.create(pb::WatchCreateRequest { prev_kv: true, start_revision: 5, ..watch("a") }).await;
     stream.until_events(0, 3).await;
-    s.record_watch("compacted before", &stream, WatchComparison::Messages);
+    s.record_watch("compacted before", &stream);
     Ok(())
 }
 
@@ -162,7 +162,7 @@ async fn filters(s: &mut Session) -> anyhow::Result<()> {
     }
     write_puts_and_deletes(s).await;
     stream.barrier(5).await;
-    s.record_watch("filters", &stream, WatchComparison::Messages);
+    s.record_watch("filters", &stream);
     Ok(())
 }
 
@@ -174,7 +174,7 @@ async fn filters_on_catch_up(s: &mut Session) -> anyhow::Result<()> {
         stream.create(pb::WatchCreateRequest { filters: filters.to_vec(), start_revision: 2, ..request }).await;
     }
     stream.barrier(5).await;
-    s.record_watch("filters", &stream, WatchComparison::Messages);
+    s.record_watch("filters", &stream);
     Ok(())
 }
 
@@ -188,7 +188,7 @@ async fn lease_revoke(s: &mut Session) -> anyhow::Result<()> {
     s.revoke(revoke(9)).await;
     stream.until_events(0, 3).await;
     stream.settle().await;
-    s.record_watch("revoked", &stream, WatchComparison::Messages);
+    s.record_watch("revoked", &stream);
     Ok(())
 }
 
@@ -203,7 +203,7 @@ async fn lease_expiry(s: &mut Session) -> anyhow::Result<()> {
     .await;
     stream.until_events(0, 4).await;
     stream.settle().await;
-    s.record_watch("expired", &stream, WatchComparison::Messages);
+    s.record_watch("expired", &stream);
     s.range(all()).await;
     s.leases(pb::LeaseLeasesRequest {}).await;
     Ok(())
@@ -219,7 +219,7 @@ async fn twice_in_a_revision(s: &mut Session) -> anyhow::Result<()> {
     stream.create(pb::WatchCreateRequest { start_revision: 2, ..watch_range("a", FROM) }).await;
     stream.until_events(1, 5).await;
     s.range(all()).await;
-    s.record_watch("twice", &stream, WatchComparison::Messages);
+    s.record_watch("twice", &stream);
     Ok(())
 }
 
@@ -232,7 +232,7 @@ async fn no_events_for_other_keys(s: &mut Session) -> anyhow::Result<()> {
     stream.settle().await;
     s.put(put("b", "")).await;
     stream.until_events(0, 1).await;
-    s.record_watch("one event", &stream, WatchComparison::Messages);
+    s.record_watch("one event", &stream);
     Ok(())
 }
 
@@ -245,14 +245,14 @@ async fn progress_on_request(s: &mut Session) -> anyhow::Result<()> {
     stream.send_progress();
     stream.until("progress", |stream| stream.seen.iter().any(|seen| seen.watch_id == -1)).await;
     stream.settle().await;
-    s.record_watch("progress", &stream, WatchComparison::Messages);
+    s.record_watch("progress", &stream);
     stream.create(pb::WatchCreateRequest { start_revision: 50, ..watch("a") }).await;
     stream.send_progress();
     stream.settle().await;
-    s.record_watch("a future watch silences it", &stream, WatchComparison::Messages);
+    s.record_watch("a future watch silences it", &stream);
     stream.cancel(2).await;
     stream.barrier(3).await;
-    s.record_watch("until it is gone", &stream, WatchComparison::Messages);
+    s.record_watch("until it is gone", &stream);
     Ok(())
 }
 
@@ -260,12 +260,12 @@ async fn progress_without_watches(s: &mut Session) -> anyhow::Result<()> {
     let mut stream = s.watch();
     stream.send_progress();
     stream.settle().await;
-    s.record_watch("an empty stream", &stream, WatchComparison::Messages);
+    s.record_watch("an empty stream", &stream);
     stream.create(watch("a")).await;
     stream.cancel(0).await;
     stream.send_progress();
     stream.settle().await;
-    s.record_watch("empty again", &stream, WatchComparison::Messages);
+    s.record_watch("empty again", &stream);
     Ok(())
 }
 
@@ -279,7 +279,7 @@ async fn progress_notify(s: &mut Session) -> anyhow::Result<()> {
         stream.seen.iter().any(|seen| seen.watch_id == 0 && !seen.created && seen.events.is_empty())
     };
     stream.until("a progress message", notified).await;
-    s.record_watch("notified", &stream, WatchComparison::Messages);
+    s.record_watch("notified", &stream);
     Ok(())
 }
 
@@ -295,7 +295,7 @@ async fn fragments(s: &mut Session) -> anyhow::Result<()> {
     stream.create(pb::WatchCreateRequest { fragment: true, start_revision: 2, ..watch_range("a", "z") }).await;
     stream.until_events(0, 12).await;
     stream.settle().await;
-    s.record_watch("in pieces", &stream, WatchComparison::Messages);
+    s.record_watch("in pieces", &stream);
     Ok(())
 }
 
@@ -308,7 +308,7 @@ async fn large_messages_whole(s: &mut Session) -> anyhow::Result<()> {
     stream.create(pb::WatchCreateRequest { start_revision: 2, ..watch_range("a", "z") }).await;
     stream.until_events(0, 4).await;
     stream.settle().await;
-    s.record_watch("whole", &stream, WatchComparison::Messages);
+    s.record_watch("whole", &stream);
     Ok(())
 }
 
@@ -323,7 +323,7 @@ async fn several_watches_of_a_key(s: &mut Session) -> anyhow::Result<()> {
     s.put(put("a", "2")).await;
     for (name, stream) in [("one", &mut one), ("other", &mut other)] {
         stream.barrier(3).await;
-        s.record_watch(name, stream, WatchComparison::Messages);
+        s.record_watch(name, stream);
     }
     Ok(())
 }
@@ -334,6 +334,6 @@ async fn require_leader(s: &mut Session) -> anyhow::Result<()> {
     stream.create(watch("a")).await;
     s.put(put("a", "1")).await;
     stream.until_events(0, 1).await;
-    s.record_watch("with a leader", &stream, WatchComparison::Messages);
+    s.record_watch("with a leader", &stream);
     Ok(())
 }

@@ -85,8 +85,8 @@ impl Cluster {
     }
 
     /// Creates a cluster without starting its members.
-    pub fn unstarted(kinds: &[TargetKind], args: &[&str]) -> anyhow::Result<Cluster> {
-        Cluster::new(None, None, kinds, args)
+    pub fn unstarted(kinds: &[TargetKind]) -> anyhow::Result<Cluster> {
+        Cluster::new(None, None, kinds, &[])
     }
 
     fn new(

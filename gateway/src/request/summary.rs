@@ -298,16 +298,7 @@ fn scan_put(message: &Bytes, put: &[u8], branch: Branch, summary: &mut RequestSu
 }
 
 fn scan_delete(message: &Bytes, delete: &[u8], branch: Branch, summary: &mut RequestSummary) -> Option<()> {
-    let (mut key, mut end) = (Bytes::new(), Bytes::new());
-    fields(delete, |tag, value| {
-        match (tag, value) {
-            (1, FieldValue::Bytes(bytes)) => key = message.slice_ref(bytes),
-            (2, FieldValue::Bytes(bytes)) => end = message.slice_ref(bytes),
-            _ => {}
-        }
-        Some(())
-    })?;
-    summary.write(KeyRange::new(key, end), branch);
+    summary.write(scan_keys(message, delete, (1, 2))?, branch);
     Some(())
 }
 
@@ -318,7 +309,7 @@ fn scan_txn(message: &Bytes, summary: &mut RequestSummary) -> Option<()> {
         fields(txn, |tag, value| {
             let FieldValue::Bytes(bytes) = value else { return Some(()) };
             match tag {
-                1 => summary.read_in_txn(scan_compare(message, bytes)?, u64::MAX),
+                1 => summary.read_in_txn(scan_keys(message, bytes, (3, 64))?, u64::MAX),
                 2 | 3 => {
                     let own = if tag == 2 { Branch::Success } else { Branch::Failure };
                     let branch = outer.unwrap_or(own);
@@ -344,12 +335,13 @@ fn scan_txn(message: &Bytes, summary: &mut RequestSummary) -> Option<()> {
     Some(())
 }
 
-fn scan_compare(message: &Bytes, compare: &[u8]) -> Option<KeyRange> {
+/// Reads the range of a part of `message` that has its key and its range end in the fields with these tags.
+fn scan_keys(message: &Bytes, part: &[u8], (key_tag, end_tag): (u32, u32)) -> Option<KeyRange> {
     let (mut key, mut end) = (Bytes::new(), Bytes::new());
-    fields(compare, |tag, value| {
-        match (tag, value) {
-            (3, FieldValue::Bytes(bytes)) => key = message.slice_ref(bytes),
-            (64, FieldValue::Bytes(bytes)) => end = message.slice_ref(bytes),
+    fields(part, |tag, value| {
+        match value {
+            FieldValue::Bytes(bytes) if tag == key_tag => key = message.slice_ref(bytes),
+            FieldValue::Bytes(bytes) if tag == end_tag => end = message.slice_ref(bytes),
             _ => {}
         }
         Some(())

@@ -21,7 +21,7 @@ pub use self::{
     chunks::{RangeChunk, RangeChunks, ResultChunks},
     deferred::AppliedTxn,
     delete::{DeleteRangeResult, TombstoneMemory, delete_range, tombstone_memory},
-    put::{Leases, PutResult, put},
+    put::{PutResult, put},
     range::{RangeResult, range},
     response::Response,
     txn::{

@@ -9,18 +9,6 @@ use crate::{
     store::WriteTxn,
 };
 
-/// The existing leases at the raft entry that is being applied.
-pub trait Leases {
-    /// Returns true if the lease exists.
-    fn exists(&self, lease: i64) -> bool;
-}
-
-impl<F: Fn(i64) -> bool> Leases for F {
-    fn exists(&self, lease: i64) -> bool {
-        self(lease)
-    }
-}
-
 /// The result of a Put.
 #[derive(Clone, Debug)]
 pub struct PutResult {
@@ -33,18 +21,22 @@ pub struct PutResult {
 }
 
 /// Evaluates a Put. After an error, nothing was written.
-pub fn put(txn: &mut WriteTxn<'_>, leases: &impl Leases, request: &PutRequest) -> Result<PutResult, Error> {
-    let referred = check(&txn.snapshot(), leases, request)?;
+pub fn put(
+    txn: &mut WriteTxn<'_>,
+    lease_exists: &impl Fn(i64) -> bool,
+    request: &PutRequest,
+) -> Result<PutResult, Error> {
+    let referred = check(&txn.snapshot(), lease_exists, request)?;
     Ok(write(txn, request, referred.as_ref()))
 }
 
 /// Checks the lease, and finds the current version of the key if `ignore_value` or `ignore_lease` needs it.
 pub(super) fn check(
     snapshot: &Snapshot<'_>,
-    leases: &impl Leases,
+    lease_exists: &impl Fn(i64) -> bool,
     request: &PutRequest,
 ) -> Result<Option<Version>, Error> {
-    if request.lease != 0 && !leases.exists(request.lease) {
+    if request.lease != 0 && !lease_exists(request.lease) {
         return Err(Error::LeaseNotFound);
     }
     if !request.ignore_value && !request.ignore_lease {

@@ -12,7 +12,7 @@ use super::{
     compare,
     deferred::{AppliedTxn, DeferredRange},
     delete::{DeleteRangeResult, delete_range},
-    put::{self, Leases, PutResult},
+    put::{self, PutResult},
     range::{RangeResult, range},
     response::Response as _,
 };
@@ -91,8 +91,12 @@ fn ops(request: &TxnRequest) -> impl Iterator<Item = &RequestOp> {
 }
 
 /// Applies a Txn that may write. After an error, nothing was written.
-pub fn txn(txn: &mut WriteTxn<'_>, leases: &impl Leases, request: &TxnRequest) -> Result<AppliedTxn, Error> {
-    let plan = TxnPlan::checked(&txn.snapshot(), leases, request)?;
+pub fn txn(
+    txn: &mut WriteTxn<'_>,
+    lease_exists: &impl Fn(i64) -> bool,
+    request: &TxnRequest,
+) -> Result<AppliedTxn, Error> {
+    let plan = TxnPlan::checked(&txn.snapshot(), lease_exists, request)?;
     let mut ranges = Vec::new();
     let result = plan.write(txn, &mut ranges);
     Ok(AppliedTxn::new(TxnResult { revision: txn.revision(), ..result }, ranges))
@@ -140,9 +144,13 @@ enum TxnStep<'t> {
 
 impl<'t> TxnPlan<'t> {
     /// Chooses the branches, and then checks them.
-    fn checked(snapshot: &Snapshot<'_>, leases: &impl Leases, request: &'t TxnRequest) -> Result<TxnPlan<'t>, Error> {
+    fn checked(
+        snapshot: &Snapshot<'_>,
+        lease_exists: &impl Fn(i64) -> bool,
+        request: &'t TxnRequest,
+    ) -> Result<TxnPlan<'t>, Error> {
         let mut plan = TxnPlan::of(snapshot, request)?;
-        plan.check(snapshot, leases)?;
+        plan.check(snapshot, lease_exists)?;
         Ok(plan)
     }
 
@@ -163,12 +171,12 @@ impl<'t> TxnPlan<'t> {
 
     /// Checks everything that can fail, on the state before the txn. So `ignore_value` fails for a key that the txn
     /// itself creates, and a range cannot read at the revision that the txn creates.
-    fn check(&mut self, snapshot: &Snapshot<'_>, leases: &impl Leases) -> Result<(), Error> {
+    fn check(&mut self, snapshot: &Snapshot<'_>, lease_exists: &impl Fn(i64) -> bool) -> Result<(), Error> {
         for step in &mut self.steps {
             match step {
                 TxnStep::Range(request) => check_revision(snapshot, request.revision)?,
-                TxnStep::Put(request, referred) => *referred = put::check(snapshot, leases, request)?,
-                TxnStep::Txn(plan) => plan.check(snapshot, leases)?,
+                TxnStep::Put(request, referred) => *referred = put::check(snapshot, lease_exists, request)?,
+                TxnStep::Txn(plan) => plan.check(snapshot, lease_exists)?,
                 TxnStep::DeleteRange(_) | TxnStep::Nothing => {}
             }
         }

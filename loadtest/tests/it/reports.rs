@@ -20,28 +20,14 @@ use rustix::process::Signal;
 
 fn plan(rate: &str, seconds: u64) -> Plan {
     let shape = LoadParameters {
-        process: (0, 1),
-        prefix: "bench/".to_owned(),
-        key_size: 16,
         value_size: 64,
         key_space: 100,
-        sequential: false,
-        range: None,
-        limit: 0,
-        serializable: false,
-        keys_only: false,
-        count_only: false,
         txn_ops: 1,
-        read_write_ratio: 1.0,
         streams: 1,
         watchers_per_stream: 1,
-        watched_keys: 1,
-        prev_kv: false,
-        keys_per_txn: 1,
-        write_percent: 50,
         objects: 10,
         bystander_rate: 10.0,
-        recording: None,
+        ..LoadParameters::default()
     };
     Plan {
         scenario: Scenario::Put,

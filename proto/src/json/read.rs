@@ -205,12 +205,8 @@ impl<'a> Reader<'a, '_> {
         self.varint(u64::from(field.number << 3 | wire_type));
     }
 
-    fn varint(&mut self, mut value: u64) {
-        while value >= 0x80 {
-            self.out.push((value & 0x7f) as u8 | 0x80);
-            value >>= 7;
-        }
-        self.out.push(value as u8);
+    fn varint(&mut self, value: u64) {
+        prost::encoding::encode_varint(value, self.out);
     }
 
     /// Inserts the length before a message that begins at `start`.

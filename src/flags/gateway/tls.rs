@@ -148,7 +148,7 @@ impl GatewayTlsSettings {
                 ("client-crl-file", !self.crl_file.is_empty()),
                 ("client-cert-allowed-hostname", !self.allowed_hostname.is_empty()),
             ];
-            tls::without_authority("", &restrictions, problems);
+            tls::without_authority(&restrictions, problems);
         }
         let (min_version, max_version) =
             tls::versions(&self.min_version, &self.max_version, &self.cipher_suites, problems);

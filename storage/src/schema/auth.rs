@@ -59,16 +59,11 @@ pub fn read_auth(txn: &ReadTxn) -> Result<Auth, Error> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::db::{Db, Options};
-    use crate::schema::create;
+    use crate::schema::tests::scratch;
 
     #[test]
     fn auth_reads_back_as_put() {
-        let directory = tempfile::tempdir().unwrap();
-        let db = Db::open(directory.path().join("db"), Options::default()).unwrap();
-        let mut txn = db.begin_write().unwrap();
-        create(&mut txn).unwrap();
-        txn.commit().unwrap();
+        let (_directory, db) = scratch();
         assert_eq!(read_auth(&db.begin_read()).unwrap(), Auth { revision: 1, ..Auth::default() });
         let root = authpb::User { name: "root".into(), roles: vec!["root".into()], ..Default::default() };
         let reader = authpb::Role {

@@ -304,7 +304,7 @@ pub(super) fn authorities(input: &SourcedSettings, findings: &mut Findings) {
             ("client-crl-file", !tls.crl_file.is_empty()),
             ("client-cert-allowed-hostname", !tls.allowed_hostname.is_empty()),
         ];
-        tls::without_authority("", &restrictions, &mut findings.problems);
+        tls::without_authority(&restrictions, &mut findings.problems);
     }
 }
 
