@@ -504,6 +504,22 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn a_pause_of_the_process_does_not_make_a_client_slow() {
+        let memory = RequestMemory::with_budget(1 << 20);
+        let _held = memory.try_hold(1 << 20).unwrap();
+        let is_cut_after = async |millis| {
+            tokio::time::advance(Duration::from_millis(millis)).await;
+            assert!(memory.try_hold(1 << 20).is_err());
+            memory.budget().close_slow_connections();
+            memory.aborted().now_or_never().is_some()
+        };
+        for millis in [500, 60_000].into_iter().chain([500; 15]) {
+            assert!(!is_cut_after(millis).await);
+        }
+        assert!(is_cut_after(500).await, "it has read nothing for ten seconds");
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn a_client_counts_as_slow_only_after_its_response_is_ready() {
         let memory = RequestMemory::with_budget(1 << 20);
         let is_cut_after = async |seconds| {

@@ -12,6 +12,11 @@ use super::{
 };
 use crate::{Codel, policy, units::Percent};
 
+/// The most that one request counts towards the expected duration, in nanoseconds. After a pause of the process, new
+/// requests would otherwise be charged that pause in advance. That moves the virtual time, at which new flows begin,
+/// far ahead of the busy queues, which get the charge back.
+const ESTIMATED_MAX: u64 = 500_000_000;
+
 #[derive(Debug)]
 pub(super) struct LevelState {
     pub name: String,
@@ -202,7 +207,7 @@ impl LevelState {
         queue.start = queue.start.saturating_sub(charged).saturating_add(duration.saturating_mul(u64::from(seats)));
         queue.running -= seats;
         self.in_use -= seats;
-        self.estimate = self.estimate - self.estimate / 16 + duration / 16;
+        self.estimate = self.estimate - self.estimate / 16 + duration.min(ESTIMATED_MAX) / 16;
     }
 
     /// Compares levels by the part of their share that is in use. Levels with the same part take turns.

@@ -170,6 +170,41 @@ fn a_new_flow_gets_a_last_seat_whichever_queues_of_a_flood_are_next() {
 }
 
 #[test]
+fn a_new_flow_does_not_wait_long_behind_a_flood_after_a_pause_of_the_process() {
+    let patient = Codel { target: 100_000 * MS, interval: 100_000 * MS, needs_growth: false };
+    let (mut now, mut scheduler) = (start(), Scheduler::new(&[policy::Level { codel: patient, ..level("a", 1) }], 12));
+    let (mut running, mut waiting) = (Vec::new(), 0);
+    // In each round, the running requests end one by one, and the flood has 60 under way. Returns the admitted ones.
+    let mut round = |scheduler: &mut Scheduler, now: Instant| {
+        let mut admitted = Vec::new();
+        for ended in std::mem::take(&mut running).into_iter().map(Some).chain([None]) {
+            ended.inspect(|ticket| scheduler.finish(now, *ticket));
+            while waiting < 60 {
+                match scheduler.enqueue(now, entry(0, 1, 1)) {
+                    EnqueueOutcome::Admitted(ticket) => admitted.push(ticket),
+                    _ => waiting += 1,
+                }
+            }
+            for outcome in poll(scheduler, now) {
+                waiting -= 1;
+                if let WakeOutcome::Admitted(ticket) = outcome {
+                    admitted.push(ticket);
+                }
+            }
+        }
+        running.clone_from(&admitted);
+        admitted
+    };
+    for millis in [100; 10].into_iter().chain([60_000, 100]) {
+        now += millis * MS;
+        round(&mut scheduler, now);
+    }
+    let newcomer = queue(&mut scheduler, now, entry(0, 0x9e37_79b9_7f4a_7c15, 1));
+    let rounds = (1..=20).find(|n| round(&mut scheduler, now + *n * 100 * MS).contains(&newcomer));
+    assert!(rounds.is_some_and(|rounds| rounds <= 4), "{rounds:?}");
+}
+
+#[test]
 fn a_level_borrows_no_more_than_it_may_and_is_never_stuck() {
     let modest = policy::Level { borrowing: Some(Percent(50)), ..level("modest", 10) };
     let (now, mut scheduler) = (start(), Scheduler::new(&[modest, level("b", 30)], 40));

@@ -17,11 +17,10 @@ use bytes::Bytes;
 use forebay_policies::failed_logins::{BYSTANDERS_MAX, FailedLoginLimiter, WAITING_BYTES_MAX};
 use forebay_proto::authpb::User;
 use parking_lot::Mutex;
-use rustix::time::{ClockId, clock_gettime};
 use tokio::sync::Semaphore;
 
 use super::{password_workers::PasswordWorkers, right_passwords::RightPasswords};
-use crate::raft::QueueError;
+use crate::{clock::with_cpu_time, raft::QueueError};
 
 /// The bcrypt cost for passwords that an entry of etcd 3.4 has in plain text.
 const ENTRY_COST: u32 = 10;
@@ -174,14 +173,6 @@ impl Passwords {
     }
 }
 
-/// Returns the result of `work`, and its CPU time. The time on the clock would include a stall of the process, and each
-/// login with a remembered password would repeat that stall.
-fn with_cpu_time<T>(work: impl FnOnce() -> T) -> (T, Duration) {
-    let now = || Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default();
-    let began = now();
-    (work(), now().saturating_sub(began))
-}
-
 /// The beginning of a name or password, which is longer than the part that bcrypt reads.
 fn shortened(text: &str) -> &str {
     &text[..text.floor_char_boundary(256)]
@@ -287,13 +278,6 @@ mod tests {
         let (_, late, ()) =
             tokio::join!(biased; futures::future::join_all((0..threads).map(hold)), attempt(&old, "old"), guess);
         assert_eq!(late, Err(QueueError::TooManyRequests));
-    }
-
-    #[test]
-    fn the_remembered_time_of_a_check_leaves_out_a_stall() {
-        let stall = Duration::from_millis(300);
-        let (_, took) = with_cpu_time(|| (std::thread::sleep(stall), hash("secret", CHEAP)));
-        assert!((Duration::from_micros(100)..stall).contains(&took), "{took:?}");
     }
 
     #[tokio::test]

@@ -10,6 +10,8 @@ use parking_lot::Mutex;
 /// A client must be fast enough to finish within this many times the stall timeout: five minutes for a timeout of
 /// ten seconds. A client that reads 128 MiB needs 450 KB/s.
 const TRANSFER_TIMEOUT_FACTOR: u64 = 30;
+/// The most time between two checks that counts against a client. A longer gap means that this process was paused.
+const GAP_MAX_MS: u64 = 2_000;
 
 /// The progress of one request and its response.
 #[derive(Default)]
@@ -18,6 +20,8 @@ pub(super) struct TransferProgress {
     pub(super) transferred_bytes: AtomicU64,
     /// Two earlier samples of the progress, the older one first. They are at least the stall timeout apart.
     samples: Mutex<Option<[ProgressSample; 2]>>,
+    /// The time of the last check.
+    checked_at_ms: AtomicU64,
     /// The number of responses that are being made. While there is one, the client is not responsible for the delay.
     pub(super) responses_in_progress: AtomicUsize,
 }
@@ -50,6 +54,8 @@ impl TransferProgress {
             return false;
         }
         let stall_timeout_ms = u64::try_from(stall_timeout.as_millis()).unwrap_or(u64::MAX);
+        let paused_ms = now_ms.saturating_sub(self.checked_at_ms.swap(now_ms, Ordering::Relaxed) + GAP_MAX_MS);
+        samples.iter_mut().flatten().for_each(|sample| sample.at_ms += paused_ms);
         let [older, newer] = samples.get_or_insert([now; 2]);
         if now.at_ms - newer.at_ms >= stall_timeout_ms {
             (*older, *newer) = (*newer, now);

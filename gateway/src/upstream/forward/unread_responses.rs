@@ -20,7 +20,10 @@ use http::Extensions;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::upstream::config::{SNAPSHOT_TIMEOUT, STREAM_WINDOW};
+use crate::{
+    clock::PAUSE_MIN,
+    upstream::config::{SNAPSHOT_TIMEOUT, STREAM_WINDOW},
+};
 
 /// How often the gateway looks for unread responses.
 const SCAN_INTERVAL: Duration = Duration::from_millis(500);
@@ -60,7 +63,12 @@ impl UnreadResponses {
     /// Checks the responses regularly and never returns.
     pub(crate) async fn run(self: Arc<UnreadResponses>) {
         loop {
-            tokio::time::sleep(SCAN_INTERVAL).await;
+            let due = Instant::now() + SCAN_INTERVAL;
+            tokio::time::sleep_until(due).await;
+            if due.elapsed() >= PAUSE_MIN {
+                // Clients may have read meanwhile, and their connections have not seen that yet.
+                tokio::time::sleep(SCAN_INTERVAL).await;
+            }
             self.give_up(UNREAD_MAX);
         }
     }
@@ -251,6 +259,19 @@ mod tests {
         look_for(&unread, UNREAD_TIMEOUT + Duration::from_secs(2), usize::MAX).await;
         let are_closed: Vec<_> = clients.iter().map(|(memory, _)| memory.aborted().now_or_never().is_some()).collect();
         assert_eq!(are_closed, [false, true]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn clients_get_a_moment_to_read_on_after_a_pause_of_the_process() {
+        let unread = Arc::new(UnreadResponses::default());
+        let responses = responses(&unread, Rpc::Watch, &[(Duration::ZERO, STREAM_WINDOW as usize); 2]).await;
+        tokio::spawn(Arc::clone(&unread).run());
+        tokio::time::sleep(3 * SCAN_INTERVAL / 2).await;
+        tokio::time::advance(2 * UNREAD_TIMEOUT).await;
+        tokio::time::sleep(SCAN_INTERVAL / 2).await;
+        responses[0].read_with(|_| ());
+        tokio::time::sleep(SCAN_INTERVAL).await;
+        assert_eq!(are_given_up(&responses), [false, true]);
     }
 
     #[tokio::test(start_paused = true)]
