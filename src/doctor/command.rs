@@ -59,8 +59,12 @@ impl Access {
         format!(r#"{prompt}{} --user "root:$password""#, self.doctor(endpoints))
     }
 
-    /// A gateway for a first try.
+    /// A gateway for a first try. With a client certificate, its plain port would give everyone on this machine the
+    /// rights of that certificate, so the help is suggested instead.
     pub(super) fn gateway(&self, endpoints: &str) -> String {
+        if !self.cert.is_empty() {
+            return "forebay help gateway".to_owned();
+        }
         let flags = self.flags();
         format!("forebay gateway --endpoints {}{flags} --listen-client-urls http://127.0.0.1:23790", shell(endpoints))
     }
@@ -117,6 +121,13 @@ mod tests {
             Access { cacert: "ca".into(), variables, ..Access::default() }.ctl("a:1", "member list -w json"),
             "env -u ETCDCTL_ENDPOINTS -u ETCDCTL_WRITE_OUT forebay ctl --endpoints a:1 --cacert ca member list -w json"
         );
+    }
+
+    #[test]
+    fn no_gateway_is_suggested_that_lends_out_a_client_certificate() {
+        let verifying = Access { cacert: "ca".into(), ..Access::default() };
+        assert!(verifying.gateway("a:1").starts_with("forebay gateway --endpoints a:1 --cacert ca --listen"));
+        assert_eq!(Access { cert: "c".into(), key: "k".into(), ..verifying }.gateway("a:1"), "forebay help gateway");
     }
 
     #[test]

@@ -158,7 +158,9 @@ impl Target {
         if let Some(authorization) = authorization {
             request = request.header(AUTHORIZATION, authorization.as_bytes());
         }
-        let request = request.header(HOST, address.authority.as_str()).body(Body::full(body))?;
+        // With the file name of a socket as host, a gateway would not take the request as local.
+        let host = if address.socket.is_some() { "localhost" } else { address.authority.as_str() };
+        let request = request.header(HOST, host).body(Body::full(body))?;
         let found = self.resolve(address).await.context(UNRESOLVED)?;
         let exchange = async {
             let opened = connector.open(address, found).await?;

@@ -172,11 +172,18 @@ fn the_operators_commands_reach_a_gateway_by_a_unix_socket() {
     let scratch = tempfile::tempdir().unwrap();
     let dir = scratch.path();
     let member = Role::member(dir, &dir.join("data"), "http", &[]);
-    let socket = format!("unix://{}/operator.sock", dir.display());
-    let args = [format!("--endpoints=127.0.0.1:{}", member.port), format!("--listen-metrics-urls={socket}")];
+    let [socket, clients] = ["operator", "clients"].map(|name| format!("unix://{}/{name}.sock", dir.display()));
+    let args = [
+        format!("--endpoints=127.0.0.1:{}", member.port),
+        format!("--listen-metrics-urls={socket}"),
+        format!("--listen-client-urls={clients}"),
+    ];
     let _gateway = Role::start_plain(dir, "gateway", &args);
     let table = forebay(dir, &format!("top -o csv --endpoint={socket}")).unwrap();
     assert!(table.starts_with("CLIENT,"), "{table}");
+    let report = Command::new(program()).args(["doctor", "--endpoints", &clients]).output().unwrap().stdout;
+    let report = String::from_utf8(report).unwrap();
+    assert!(report.lines().any(|line| line.split_whitespace().take(2).eq(["PASS", "load"])), "{report}");
 }
 
 #[tokio::test]

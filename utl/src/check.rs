@@ -69,7 +69,7 @@ pub fn check(path: &Path, wal_dir: Option<&Path>, wait: Duration) -> Vec<Check> 
         }
     }
     if path.is_dir() {
-        match log(&wal_dir.map_or_else(|| files::wal_dir(path), Path::to_owned)) {
+        match log_of(path, wal_dir) {
             Err(error) => look("log", Err(error)),
             Ok(log) => {
                 look("log", Ok(log.to_string()));
@@ -100,7 +100,7 @@ pub fn is_healed(data_dir: &Path, wal_dir: Option<&Path>) -> bool {
     files::db_path(data_dir).try_exists().is_ok_and(|exists| !exists)
         && data_dir.is_dir()
         && !UnfinishedMarker(data_dir).path().exists()
-        && log(&wal_dir.map_or_else(|| files::wal_dir(data_dir), Path::to_owned)).is_ok_and(is_unused)
+        && log_of(data_dir, wal_dir).is_ok_and(is_unused)
 }
 
 fn digest(path: &Path) -> Result<String> {
@@ -253,6 +253,18 @@ impl std::fmt::Display for Log {
             None => Ok(()),
         }
     }
+}
+
+/// Reads the log of a data directory.
+fn log_of(data_dir: &Path, wal_dir: Option<&Path>) -> Result<Log> {
+    let usual = files::wal_dir(data_dir);
+    if wal_dir.is_none() && usual.try_exists().is_ok_and(|exists| !exists) {
+        return Err(Error::refused_with(
+            format!("{} does not exist", usual.display()),
+            "if the member has --wal-dir, give it here too; otherwise its log is lost, and `forebay utl heal` refills it",
+        ));
+    }
+    log(wal_dir.unwrap_or(&usual))
 }
 
 fn log(dir: &Path) -> Result<Log> {

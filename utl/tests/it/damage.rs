@@ -116,6 +116,17 @@ fn foreign_files_are_refused_with_a_short_message() {
 }
 
 #[test]
+fn a_log_in_another_directory_gets_a_hint_at_the_flag() {
+    let dir = tempfile::tempdir().unwrap();
+    let (restore, elsewhere) = (restore(&snapshot(dir.path(), &[])), dir.path().join("fast"));
+    restore.run().unwrap();
+    fs::rename(wal_dir(&restore.data_dir), &elsewhere).unwrap();
+    let error = check::must_be_whole(&restore.data_dir, None, WAIT).unwrap_err();
+    assert!(error.hint().is_some_and(|hint| hint.contains("--wal-dir")), "{error}");
+    check::must_be_whole(&restore.data_dir, Some(&elsewhere), WAIT).unwrap();
+}
+
+#[test]
 fn a_log_is_checked_record_by_record_and_against_the_db() {
     let dir = tempfile::tempdir().unwrap();
     let restore = restore(&snapshot(dir.path(), &[]));
