@@ -214,7 +214,9 @@ fn examine(settings: &DoctorSettings, env: &Environment) -> anyhow::Result<Vec<F
             let report = crate::policy::run(&["check".to_owned(), path.display().to_string()]);
             (path, report.problems.len(), report.status)
         }),
+        // A pipe can be read only once.
         policy_digest: path(&settings.policy)
+            .filter(|path| path.is_file())
             .and_then(|path| PolicyFile::new(path, PolicyOptions::default()).load().ok())
             .map(|policy| policy.digest),
         backups: path(&settings.backups).map(|path| backups::newest_backup(&path)),

@@ -5,7 +5,7 @@ use std::{pin::pin, time::Duration};
 use tokio::time::{self, Instant, error::Elapsed};
 
 /// A timer that fires this late shows that the process was paused.
-pub(crate) const PAUSE_MIN: Duration = Duration::from_millis(250);
+const PAUSE_MIN: Duration = Duration::from_millis(250);
 /// How often a time limit begins again. Without a bound, a starved gateway would never notice a dead member.
 const RESTARTS_MAX: usize = 3;
 

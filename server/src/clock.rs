@@ -26,12 +26,15 @@ impl Clock {
     }
 }
 
-/// Returns the result of `work`, and its CPU time. Use this for a duration that decides how long a later pause is. The
-/// time on the clock includes stalls of the process, and the pause would repeat them.
-pub(crate) fn with_cpu_time<T>(work: impl FnOnce() -> T) -> (T, Duration) {
-    let now = || Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default();
-    let began = now();
-    (work(), now().saturating_sub(began))
+/// Work that takes longer than this many times its CPU time was stalled, and has not only shared a core.
+const SLOWDOWN_MAX: u32 = 8;
+
+/// Returns the result of CPU-bound `work`, and its duration without stalls of the process. Use this for a duration that
+/// decides how long a later pause is, because that pause would repeat a stall.
+pub(crate) fn timed<T>(work: impl FnOnce() -> T) -> (T, Duration) {
+    let cpu_time = || Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default();
+    let (began, cpu_time_before) = (Instant::now(), cpu_time());
+    (work(), began.elapsed().min(cpu_time().saturating_sub(cpu_time_before) * SLOWDOWN_MAX))
 }
 
 #[cfg(test)]
@@ -43,9 +46,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn cpu_time_counts_work_and_leaves_out_a_stall() {
-        let stall = Duration::from_millis(300);
-        let (_, took) = with_cpu_time(|| (std::thread::sleep(stall), bcrypt::hash("secret", 4)));
+    fn a_duration_counts_work_and_leaves_out_a_stall() {
+        let stall = Duration::from_secs(1);
+        let (_, took) = timed(|| (std::thread::sleep(stall), bcrypt::hash("secret", 4)));
         assert!((Duration::from_micros(100)..stall).contains(&took), "{took:?}");
     }
 

@@ -276,7 +276,10 @@ impl Mirror {
             if let Some(error) = message.error {
                 break error;
             }
-            self.check_source(&message.response).await?;
+            match self.check_source(&message.response).await {
+                Err(error) if error.is(Known::TooManyRequests) => break error,
+                checked => checked?,
+            }
             if let WatchResponse { header: Some(header), created: false, events, .. } = &message.response
                 && events.is_empty()
             {

@@ -64,7 +64,7 @@ impl AdmissionState {
             let has_waited = sleep_while(pause, has_same_rates).boxed().await;
             admitted.waits.rate(paused_at.elapsed());
             if !has_waited {
-                break;
+                return self.pass_under_active_policy(admitted, wait_max).unwrap_or(charge);
             }
             drop(waiter);
             charge = self.try_charge(Instant::now(), admitted, wait_max, &self.waiting_pages).await;
@@ -104,6 +104,15 @@ impl AdmissionState {
         }
     }
 
+    /// Charges a request that was classified under an older policy. Returns `None` if the active one refuses it.
+    fn pass_under_active_policy(&self, admitted: &AdmittedRequest, wait_max: Duration) -> Option<Charge> {
+        let (policy, request) = (&self.active_policy.load().policy, admitted.request());
+        let class = policy.classify(&request, &admitted.cost);
+        let verdict = self.accounts.lock().charge(now(), policy, &class, &request, &admitted.cost, wait_max).verdict;
+        // The caller would look for a refusal's rule in the older policy.
+        matches!(verdict, ChargeDecision::Pass(..)).then_some(Charge { verdict, shadow: None })
+    }
+
     /// Returns true if the active policy gives a request the same rule and rates.
     pub(super) fn has_rates_of(&self, rule: &Rule, request: &Request<'_>, cost: &Cost) -> bool {
         let active = &self.active_policy.load().policy;
@@ -124,7 +133,9 @@ impl AdmissionState {
                 return;
             }
             let shorter = active_interval().min(interval);
-            wait = (until - Instant::now()).mul_f64(shorter.div_duration_f64(interval));
+            let left = until - Instant::now();
+            wait = left.mul_f64(shorter.div_duration_f64(interval));
+            admitted.waits.shorten_rate(left.saturating_sub(wait));
             interval = shorter;
         }
     }

@@ -105,6 +105,12 @@ impl WaitTimes {
         add(&self.rate, waited);
     }
 
+    /// Takes back a part of a wait for a rate, which has ended early.
+    pub(crate) fn shorten_rate(&self, saved: Duration) {
+        let before = Duration::from_micros(self.rate.swap(0, Ordering::Relaxed));
+        self.rate(before.saturating_sub(saved));
+    }
+
     pub(crate) fn seat(&self, waited: Duration) {
         add(&self.seat, waited);
     }

@@ -20,7 +20,7 @@ use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
 use super::{password_workers::PasswordWorkers, right_passwords::RightPasswords};
-use crate::{clock::with_cpu_time, raft::QueueError};
+use crate::{clock::timed, raft::QueueError};
 
 /// The bcrypt cost for passwords that an entry of etcd 3.4 has in plain text.
 const ENTRY_COST: u32 = 10;
@@ -157,7 +157,7 @@ impl Passwords {
             if let Some(took) = right.check_duration(&fingerprint) {
                 return Some((true, took));
             }
-            let (is_right, took) = with_cpu_time(|| verify(user.as_ref(), &password, cost));
+            let (is_right, took) = timed(|| verify(user.as_ref(), &password, cost));
             match is_right {
                 true => right.insert(fingerprint, took),
                 false => failed_logins.lock().failed(Instant::now(), address, tried.as_bytes(), password.as_bytes()),

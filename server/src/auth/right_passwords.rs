@@ -19,7 +19,7 @@ pub(super) struct Fingerprint([u8; 32]);
 pub(super) struct RightPasswords {
     /// Made with the first login, because the generator takes memory that a member without auth need not spend.
     key: LazyLock<hmac::Key>,
-    /// Has the CPU time that each check took.
+    /// Has the time that each check took.
     checked: Cache<Fingerprint, Duration>,
 }
 

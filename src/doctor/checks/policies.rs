@@ -33,7 +33,6 @@ pub(super) fn policy(facts: &Facts) -> Vec<Finding> {
 
 /// The finding for a file without problems. It may be checked before it is rolled out, so it need not be active.
 fn good_file(facts: &Facts, path: &str) -> Finding {
-    // A pipe has no digest, because the check has read it.
     let differs = |running: &RunningPolicy<'_>| facts.policy_digest.as_ref().is_some_and(|own| *own != running.digest);
     let other = running_policies(facts).into_iter().find(differs);
     let inactive = other.map(|other| format!(", but {other}")).unwrap_or_default();

@@ -92,7 +92,9 @@ pub(super) fn complete(
 fn check_prefix(api_server: &Manifest, policy_file: &str) -> Option<Notice> {
     let prefix = api_server.argument("--etcd-prefix").filter(|prefix| is_literal(prefix))?;
     let prefix = format!("/{}/", prefix.trim_matches('/'));
-    let policy = fs::read_to_string(policy_file).ok()?;
+    // A pipe can be read only once.
+    let bytes = Path::new(policy_file).is_file().then(|| fs::read(policy_file))?;
+    let policy = forebay_policies::file::decode(&bytes.ok()?).ok()?;
     let message =
         "the policy's rules and quotas for /registry/ miss the API server's keys; replace that prefix in the file";
     (policy.contains("/registry/") && !policy.contains(&prefix))

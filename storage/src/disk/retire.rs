@@ -9,7 +9,7 @@ use std::{
     io,
     os::{fd::AsRawFd as _, unix::fs::MetadataExt as _},
     thread::{self, JoinHandle},
-    time::Instant,
+    time::{Duration, Instant},
 };
 
 use nix::libc;
@@ -18,6 +18,8 @@ use nix::libc;
 const STEP: u64 = 8 << 20;
 /// The pause after each step, as a multiple of the time that the step took.
 const LEFT_TO_OTHERS: u32 = 2;
+/// The longest pause. A step seems to take long if the process was stalled during it.
+const PAUSE_MAX: Duration = Duration::from_secs(2);
 /// With less free space, the next write or the disarming of an alarm may depend on the file's space.
 const FREE_MIN: u64 = 512 << 20;
 
@@ -38,7 +40,7 @@ fn free_on_disk_with(file: &File, free_bytes: u64) -> io::Result<Option<JoinHand
             let began = Instant::now();
             len = len.saturating_sub(STEP);
             file.set_len(len)?;
-            thread::sleep(began.elapsed() * LEFT_TO_OTHERS);
+            thread::sleep((began.elapsed() * LEFT_TO_OTHERS).min(PAUSE_MAX));
         }
         Ok(())
     };

@@ -20,16 +20,15 @@ use http::Extensions;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::{
-    clock::PAUSE_MIN,
-    upstream::config::{SNAPSHOT_TIMEOUT, STREAM_WINDOW},
-};
+use crate::upstream::config::{SNAPSHOT_TIMEOUT, STREAM_WINDOW};
 
 /// How often the gateway looks for unread responses.
 const SCAN_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a client may leave a response unread while the upstream has to wait. Together with two intervals of
 /// `SCAN_INTERVAL`, this is shorter than a member of ours waits.
 const UNREAD_TIMEOUT: Duration = Duration::from_secs(8);
+/// A scan that is this late shows that the process was paused, and not only busy.
+const PAUSE_MIN: Duration = Duration::from_secs(2);
 /// A window counts as full from this size on, because the upstream sends whole frames.
 const FULL: usize = STREAM_WINDOW as usize / 4 * 3;
 /// Maximum size of all unread responses together. Responses that have been unread for less than [`GRACE_PERIOD`] may

@@ -95,7 +95,7 @@ async fn a_page_stops_waiting_for_a_rate_that_a_new_policy_changes() {
         policy(&format!("  flowRules: [{{name: slow, matchingPrecedence: 1, mode: Enforce, match: {{}}, {limits}}}]"))
     };
     let page = || from("10.0.0.1", request(RANGE, RangeRequest { limit: 10, revision: 5, ..list() }.encode_to_vec()));
-    for (rate, code, seconds) in [("2/m", 0, 30), ("1000/s", EXHAUSTED, 2)] {
+    for (rate, code, seconds) in [("2/m", 0, 30), ("1000/s", 0, 2), ("1/h", EXHAUSTED, 2)] {
         let setup = Setup::new(Store::new(30, 10, Duration::ZERO), with_rate("2/m"));
         assert_eq!(setup.call(page()).await.status().0, 0);
         let change = async {

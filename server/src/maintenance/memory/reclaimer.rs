@@ -20,7 +20,7 @@ use super::{
     AllocatorControl, EVICT_PERCENT, KEPT_VALUES, MemoryLimit, THROTTLE_PERCENT,
     pressure::{KEYS_HIGH_PERCENT, MemoryUsage, PressureTracker},
 };
-use crate::{backend::Backend, clock::with_cpu_time, lease::Lessor};
+use crate::{backend::Backend, clock::timed, lease::Lessor};
 
 /// An eviction aims at this part of the limit, in percent. With a higher value, evictions are more frequent, and each
 /// visits all values in memory.
@@ -103,7 +103,7 @@ impl Reclaimer {
         while let Some(committed) = self.backend.upgrade().map(|backend| backend.committed_revision()) {
             let stored = committed.max(self.loaded);
             self.return_compacted(stored);
-            let (_, took) = with_cpu_time(|| resident().map(|used| self.step(used, stored)));
+            let (_, took) = timed(|| resident().map(|used| self.step(used, stored)));
             match self.unmoved.is_empty() {
                 true => thread::park_timeout(INTERVAL),
                 false => self.evacuate(took.max(PAUSE_MIN)),
@@ -140,7 +140,7 @@ impl Reclaimer {
     }
 
     fn evict(&mut self, wanted: u64, stored: i64) {
-        let (evicted, took) = with_cpu_time(|| {
+        let (evicted, took) = timed(|| {
             let evicted = self.evictor.evict(wanted, stored);
             self.limit.evicted.fetch_add(evicted, Ordering::Relaxed);
             (self.allocator.release)();
