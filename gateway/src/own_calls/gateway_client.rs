@@ -81,7 +81,6 @@ impl GatewayClient {
         mark: Option<HeaderName>,
     ) -> Result<Bytes, Status> {
         let caller = self.caller.with_mark(mark).with_leader_required(Method::find(path).scope == Scope::Cluster);
-        let wants_token = |status: &Status| needs_login(status) || Error::UserEmpty.matches(status);
         let mut logins = 0;
         loop {
             let identity = self.own.lock().await.identity().clone();
@@ -94,6 +93,11 @@ impl GatewayClient {
             {
                 own.forget_simple_token();
             }
+            let wants_token = |status: &Status| {
+                // With a client certificate, etcd takes a call without a token as that of the certificate's user.
+                let is_denied = identity.is_anonymous() && Error::PermissionDenied.matches(status);
+                is_denied || needs_login(status) || Error::UserEmpty.matches(status)
+            };
             if !self.has_user || logins == LOGINS_MAX || !answered.as_ref().err().is_some_and(wants_token) {
                 return answered;
             }
