@@ -344,10 +344,11 @@ impl Ledger {
         if !writes.puts().all(|(key, _)| is_free(key)) {
             return;
         }
+        // The prefix of a budget for keys with few segments also contains other budgets.
+        let is_here = |key: &[u8]| self.quotas[id.quota].budget(key) == Some(&id.prefix[..]);
         for (key, size) in writes.puts().filter(|_| writes.is_certain()) {
-            let is_here = self.quotas[id.quota].budget(key) == Some(&id.prefix[..]);
             let shrunk = objects.object(key).map_or(0, |stored| signed(stored) - signed(size));
-            if is_here && shrunk.min(lacks.bytes) > 0 {
+            if is_here(key) && shrunk.min(lacks.bytes) > 0 {
                 let made = shrunk.min(lacks.bytes);
                 room.entry(key.to_vec()).or_default().insert(id.quota, (0, made));
                 lacks.bytes -= made;
@@ -356,7 +357,7 @@ impl Ledger {
         for range in writes.deletes() {
             objects.each(&prefix::within(&id.prefix, range), &mut |key, size| {
                 // An object that the request itself puts remains.
-                if is_free(key) && !writes.puts_key(key) {
+                if is_here(key) && is_free(key) && !writes.puts_key(key) {
                     let made = (lacks.objects.clamp(0, 1), lacks.bytes.clamp(0, signed(size)));
                     room.entry(key.to_vec()).or_default().insert(id.quota, made);
                     lacks.objects -= made.0;

@@ -234,6 +234,14 @@ fn budgets_are_divided_by_segments() {
 }
 
 #[test]
+fn a_delete_makes_no_room_in_a_budget_whose_prefix_only_contains_its_own() {
+    let mut store = Store::new([quota("/e/", Some(3), objects(1))]);
+    assert_eq!(store.write(vec![put("/e/top", 9), put("/e/x/1", 9)]), None);
+    assert_eq!(store.write(vec![delete("/e/x/1", ""), put("/e/other", 9)]), Some(Resource::Objects));
+    assert_eq!(store.write(vec![delete("/e/top", ""), put("/e/other", 9)]), None);
+}
+
+#[test]
 fn the_fullest_budgets_are_listed_in_order() {
     let mut ledger = Ledger::new(vec![quota("/e/", Some(3), objects(9))]);
     for key in ["/e/a/1", "/e/a/2", "/e/b/1", "/e/c/1", "/e/c/2", "/e/c/3"] {
