@@ -294,6 +294,17 @@ impl Scheduler {
         (self.limit, self.in_use + self.unscheduled)
     }
 
+    /// The seats that count as used when the limit is adapted. If requests wait, and all other seats are kept for idle
+    /// levels, these count too. Otherwise a level with less than half of the seats could never raise the limit.
+    pub fn demand(&self) -> u32 {
+        let taken = self.in_use + self.unscheduled;
+        if self.waiting == 0 {
+            return taken;
+        }
+        let kept: u32 = self.levels.iter().map(|level| level.kept.saturating_sub(level.taken())).sum();
+        if taken + kept + self.limit / SPARE_PART >= self.limit { taken + kept } else { taken }
+    }
+
     /// Sets the number of seats that a level uses without [`Scheduler::enqueue`]. Call it before [`Scheduler::enqueue`]
     /// and [`Scheduler::poll`].
     pub fn set_unscheduled_seats(&mut self, level: LevelId, seats: u32) {

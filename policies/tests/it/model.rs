@@ -210,8 +210,8 @@ impl Model<'_> {
         let pending = self.pending.remove(&ticket).expect("it was forwarded");
         let duration = self.now - self.forwarded.remove(&ticket).expect("it was forwarded");
         self.seats -= pending.cost.seats;
+        let in_flight = self.scheduler.demand();
         self.scheduler.finish(self.now, ticket);
-        let in_flight = self.scheduler.seats().1 + pending.cost.seats;
         let changed = self.limit.record(self.now, duration, pending.cost.units, in_flight, UpstreamOutcome::Served);
         if let Some(limit) = changed {
             self.scheduler.set_limit(limit);

@@ -190,7 +190,7 @@ impl Seat {
         let Some(ticket) = self.ticket.take() else { return };
         let mut state = self.seats.state.lock();
         if let Some(SeatFeedback { duration, units, outcome }) = feedback {
-            let (_, in_flight) = self.seats.synced_scheduler(&mut state).seats();
+            let in_flight = self.seats.synced_scheduler(&mut state).demand();
             if let Some(limit) = state.limit.record(now, duration, units, in_flight, outcome) {
                 state.scheduler.set_limit(limit);
             }
@@ -228,10 +228,36 @@ impl Drop for Seat {
 
 #[cfg(test)]
 mod tests {
-    use forebay_policies::Policy;
+    use forebay_policies::{Policy, units::Percent};
     use futures::poll;
 
     use super::*;
+
+    /// Returns the limit after 50 clients have used the second of these levels for ten seconds, at a steady latency.
+    async fn limit_after_load(levels: [Level; 2]) -> u32 {
+        let seats = Seats::new(&levels, GradientConfig { initial: 20, ..GradientConfig::default() });
+        let client = async |flow| loop {
+            let entry = SeatRequest { level: LevelId(1), flow, seats: 1, bytes: 0, wait_max: Duration::from_secs(2) };
+            let Ok(seat) = seats.take(now(), entry).await else { continue };
+            let duration = Duration::from_millis(20);
+            time::sleep(duration).await;
+            seat.release(now(), Some(SeatFeedback { duration, units: 1_000, outcome: UpstreamOutcome::Served }));
+        };
+        let _ = time::timeout(Duration::from_secs(10), futures::future::join_all((0..50).map(client))).await;
+        seats.seats().0
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_limit_grows_if_an_idle_level_keeps_most_seats_but_not_for_a_level_that_may_not_borrow() {
+        let builtin = Policy::builtin();
+        let plain = builtin.levels.iter().find(|level| level.name == "catch-all").expect("it has one");
+        let level = |name: &str, shares| Level { name: name.into(), shares, lendable: Percent(100), ..plain.clone() };
+        let keeping = Level { lendable: Percent(0), ..level("idle", 65) };
+        let grown = limit_after_load([keeping, level("busy", 35)]).await;
+        assert!(grown > 60, "{grown}");
+        let modest = Level { borrowing: Some(Percent(0)), ..level("busy", 35) };
+        assert_eq!(limit_after_load([level("idle", 65), modest]).await, 20);
+    }
 
     #[tokio::test(start_paused = true)]
     async fn free_seats_count_while_others_wait_and_wake_them_when_they_are_given_back() {
