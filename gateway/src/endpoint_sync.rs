@@ -28,8 +28,22 @@ struct MemberAddresses {
     unusable: Vec<String>,
 }
 
-/// Follows the member list until the future is dropped. Returns early if the list must not be followed.
+/// Follows the member list whenever that is allowed, until the future is dropped.
 pub(crate) async fn run(sync: EndpointSync, pool: &Pool, client: &GatewayClient) {
+    follow(sync, pool, client).await;
+    tracing::info!(
+        "the endpoints are not the members' advertised URLs, so the gateway does not follow the member list; \
+         --endpoints-auto-sync-interval=5s would follow it"
+    );
+    // A member that gets other URLs is restarted.
+    let mut new_connections = client.upstream().new_connections();
+    while new_connections.changed().await.is_ok() {
+        follow(sync, pool, client).await;
+    }
+}
+
+/// Follows the member list. Returns only if the list must not be followed.
+async fn follow(sync: EndpointSync, pool: &Pool, client: &GatewayClient) {
     let mut is_following = sync.is_explicit;
     let mut requests = pool.sync_requests();
     pool.ready().await;
@@ -52,10 +66,6 @@ pub(crate) async fn run(sync: EndpointSync, pool: &Pool, client: &GatewayClient)
             Ok(MemberAddresses { voters, learners, .. })
                 if !is_following && !are_members(&connected, &[&voters[..], &learners].concat()) =>
             {
-                tracing::info!(
-                    "the endpoints are not the members' advertised URLs, so the gateway does not follow the member \
-                     list; --endpoints-auto-sync-interval=5s would follow it"
-                );
                 return;
             }
             Ok(MemberAddresses { voters, voter_ids, unusable, .. }) => {

@@ -98,6 +98,13 @@ async fn a_removed_member_does_not_outvote_a_restored_cluster() {
 
 /// A member of a cluster that answers each call with this list of IDs and URLs.
 fn member_with_list(cluster_id: u64, member_id: u64, list: &[(u64, &str)]) -> FakeMember {
+    let fake = FakeMember::new(member_id);
+    fake.set_status(|status| status.header = Some(ResponseHeader { cluster_id, member_id, ..Default::default() }));
+    answer_with_list(&fake, list);
+    fake
+}
+
+fn answer_with_list(fake: &FakeMember, list: &[(u64, &str)]) {
     let member = |&(id, urls): &(u64, &str)| Member {
         id,
         client_ur_ls: urls.split(',').map(str::to_owned).collect(),
@@ -105,12 +112,9 @@ fn member_with_list(cluster_id: u64, member_id: u64, list: &[(u64, &str)]) -> Fa
     };
     let list = MemberListResponse { members: list.iter().map(member).collect(), ..MemberListResponse::default() };
     let list = &*String::from_utf8(list.encode_to_vec()).expect("short fields are ASCII").leak();
-    let fake = FakeMember::new(member_id);
-    fake.set_status(|status| status.header = Some(ResponseHeader { cluster_id, member_id, ..Default::default() }));
     for _ in 0..50 {
         fake.then(FakeAction::Answer(list));
     }
-    fake
 }
 
 /// Runs a gateway with default flags during `meanwhile`. Returns its endpoints with a leader afterwards.
@@ -194,4 +198,23 @@ async fn the_gateway_finds_a_new_member_before_its_only_one_is_removed() {
         sleep(INTERVAL).await;
     };
     assert_eq!(good_endpoints("a", &fakes, removes).await, [THREE[1].1]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_list_is_followed_once_a_member_restarts_with_the_right_url() {
+    let corrected = [(1, "http://a:2379"), (2, "http://b:2379")];
+    let fakes = [member_with_list(7, 1, &[(1, "http://mistyped:2379")]), member_with_list(7, 2, &corrected)];
+    let correct = async |_: &Gateway| {
+        sleep(4 * INTERVAL).await;
+        let asked = fakes[0].received().len();
+        sleep(4 * INTERVAL).await;
+        assert_eq!(fakes[0].received().len(), asked, "the list is not asked for again and again");
+        fakes[0].set_up(false);
+        fakes[0].forget();
+        answer_with_list(&fakes[0], &corrected);
+        sleep(Duration::from_secs(1)).await;
+        fakes[0].set_up(true);
+        sleep(4 * INTERVAL).await;
+    };
+    assert_eq!(good_endpoints("a", &fakes, correct).await, ["http://a:2379", "http://b:2379"]);
 }
