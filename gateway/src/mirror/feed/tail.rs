@@ -392,6 +392,7 @@ impl WatchTail<'_> {
         self.state.is_verified.send_replace(false);
         let (mut is_refused, mut limited_since) = (false, None);
         loop {
+            self.state.metrics.set_watch_counts(&self.serving.hub.stats());
             let compared = async {
                 // After a restore, etcd does not refuse an old simple token. It waits for the token's raft index.
                 self.gateway_user.authenticate(&self.state.caller).await?;

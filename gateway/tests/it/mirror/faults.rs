@@ -310,6 +310,21 @@ async fn a_read_outlasts_a_pause_of_the_gateway() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn the_gauge_of_watchers_follows_them_during_an_outage() {
+    let setup = Setup::new().await;
+    let watchers_after = async |seconds| {
+        sleep(Duration::from_secs(seconds)).await;
+        setup.metric("forebay_mirror_watchers", "")
+    };
+    let stream = setup.watch_all().await;
+    assert_eq!(watchers_after(5).await, 1.0);
+    setup.etcd.set_down(true);
+    assert_eq!(watchers_after(15).await, 1.0);
+    drop(stream);
+    assert_eq!(watchers_after(15).await, 0.0);
+}
+
+#[tokio::test(start_paused = true)]
 async fn without_an_upstream_a_new_stream_ends_and_one_with_watchers_waits() {
     let setup = Setup::new().await;
     let (mut old, mut new) = (setup.watch_all().await, setup.watch(None).await);
