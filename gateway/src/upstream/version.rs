@@ -28,6 +28,12 @@ impl Upstream {
         self.version().is_some_and(|version| version < KEYS_WITHOUT_LEASES_SINCE)
     }
 
+    /// Returns whether the upstream is known to check the same permissions for a request inside a txn as for that
+    /// request alone. Older releases do not (CVE-2026-33343 and CVE-2026-44283).
+    pub(crate) fn checks_nested_permissions(&self) -> bool {
+        matches!(self.version(), Some((3, 4, 44..) | (3, 5, 30..) | (3, 6, 11..) | (3, 7.., _) | (4.., ..)))
+    }
+
     /// Returns whether every member supports RangeStream.
     pub(crate) fn can_stream_ranges(&self) -> bool {
         self.version().is_some_and(|version| version >= STREAMS_SINCE)

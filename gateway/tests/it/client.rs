@@ -140,3 +140,10 @@ impl Writer {
         self.0.closed().await;
     }
 }
+
+/// Makes a call that must succeed, and returns its response.
+pub(crate) async fn succeed(api: &Api, method: &str, message: impl prost::Message) -> Bytes {
+    let mut response = call(api, request(&format!("/etcdserverpb.{method}"), message.encode_to_vec())).await;
+    assert_eq!(response.status(), (0, String::new()), "{method}");
+    response.messages.remove(0)
+}

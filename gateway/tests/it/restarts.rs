@@ -8,7 +8,6 @@ use std::{
     time::Duration,
 };
 
-use bytes::Bytes;
 use forebay_edge::{Api, Request};
 use forebay_gateway::{
     Config,
@@ -28,7 +27,7 @@ use tokio::{
 };
 
 use crate::{
-    client::{Reader, Writer, call, collect, request, with_body},
+    client::{Reader, Writer, call, collect, request, succeed, with_body},
     etcd::{Cluster, Etcd, RELEASES, connect},
     gateways::{connected_gateway, metric_sum, tcp_gateway},
 };
@@ -317,13 +316,6 @@ async fn after_a_restore_old_tokens_are_refused_and_reads_have_the_new_term() {
     let term = term_of("Put", &token).await.unwrap();
     assert!(term < old_term);
     assert_eq!(term_of("Range", &token).await, Ok(term));
-}
-
-/// Makes a call that must succeed, and returns its response.
-async fn succeed(api: &Api, method: &str, message: impl prost::Message) -> Bytes {
-    let mut response = call(api, request(&format!("/etcdserverpb.{method}"), message.encode_to_vec())).await;
-    assert_eq!(response.status(), (0, String::new()), "{method}");
-    response.messages.remove(0)
 }
 
 async fn wait_for_mirror(registry: &prometheus::Registry) {

@@ -49,10 +49,12 @@ enum Attempt {
 }
 
 impl<S: Handler> QuotaLayer<S> {
-    /// Sends a write that may create objects in budgets that are near their limits.
+    /// Sends a write that may create objects in budgets that are near their limits. Without `may_wrap`, it runs alone
+    /// and without its guards.
     pub(super) async fn send_with_guards(
         &self,
         mut near: Vec<&BudgetDemand<'_>>,
+        may_wrap: bool,
         upstream: &QuotaCaller<'_, S>,
         call: Box<Call>,
         until: Instant,
@@ -60,7 +62,7 @@ impl<S: Handler> QuotaLayer<S> {
         // All writes lock budgets in the same order, so that two writes cannot wait for each other.
         near.sort_by_key(|demand| Arc::as_ptr(&demand.budget).addr());
         let mut locked = self.lock_unless_full(&near, upstream, until).await?;
-        let (mut outdated, mut is_guard_refused) = (None, false);
+        let (mut outdated, mut is_guard_refused) = (None, !may_wrap);
         for attempt in 0..ATTEMPTS {
             let updates = self.plan_updates(&mut locked, outdated, upstream, until).await?;
             if attempt < CONCURRENT_ATTEMPTS && !is_guard_refused && updates.iter().all(GuardUpdate::allows_concurrency)

@@ -1,16 +1,22 @@
-//! A mirror of all keys in front of etcd releases whose watches have known faults.
+//! A mirror of all keys and quotas in front of etcd releases with known faults.
 
 use std::sync::Arc;
 
+use forebay_proto::authpb::Permission;
 use pb::request_op::Request::{RequestDeleteRange, RequestPut};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::{TcpListener, TcpStream},
     task::JoinSet,
 };
+use tonic::Code;
 
 use super::{prefixes::on_key, *};
-use crate::etcd::{Etcd, connect};
+use crate::{
+    admission::policy,
+    client::succeed,
+    etcd::{Etcd, connect},
+};
 
 /// Forwards connections to etcd. Dropping the result breaks them.
 fn relay(listener: &Arc<TcpListener>, etcd: &Etcd) -> JoinSet<()> {
@@ -129,5 +135,47 @@ async fn a_quiet_watcher_from_before_the_mirror_gets_progress() {
         let progress = stream.next().await;
         assert_eq!((progress.header.unwrap().revision, progress.events.len()), (4, 0), "etcd {release}");
         assert_eq!(setup.metric("forebay_mirror_catch_ups_total", ""), 1.0);
+    }
+}
+
+/// Enables auth, and returns a token of a user who may read and write `/q/` and the guards.
+async fn token_of_limited_user(direct: &Api) -> String {
+    for name in ["root", "alice"] {
+        succeed(direct, "Auth/RoleAdd", pb::AuthRoleAddRequest { name: name.into() }).await;
+        let add = pb::AuthUserAddRequest { name: name.into(), password: "secret".into(), ..Default::default() };
+        succeed(direct, "Auth/UserAdd", add).await;
+        succeed(direct, "Auth/UserGrantRole", pb::AuthUserGrantRoleRequest { user: name.into(), role: name.into() })
+            .await;
+    }
+    for (key, range_end) in [("/q/", "/q0"), ("forebay/", "forebay0")] {
+        let perm = Some(Permission { perm_type: 2, key: key.into(), range_end: range_end.into() });
+        succeed(direct, "Auth/RoleGrantPermission", pb::AuthRoleGrantPermissionRequest { name: "alice".into(), perm })
+            .await;
+    }
+    succeed(direct, "Auth/AuthEnable", ()).await;
+    let login = pb::AuthenticateRequest { name: "alice".into(), password: "secret".into() };
+    pb::AuthenticateResponse::decode(succeed(direct, "Auth/Authenticate", login).await).unwrap().token
+}
+
+#[tokio::test]
+async fn an_object_quota_holds_and_switches_off_no_check_of_permissions() {
+    for release in ["3.4", "3.5", "3.7"] {
+        let Some(etcd) = Etcd::start(release).await else { continue };
+        let token = token_of_limited_user(&connect(&etcd.url).await.unwrap()).await;
+        let policy = policy("  quotas: [{name: few, prefix: /q/, mode: Enforce, hard: {objects: 2}}]\n");
+        let admission = AdmissionConfig { policy, ..AdmissionConfig::default() };
+        let (gateway, ..) = tcp_gateway(&Config { admission, mirror: None, ..Config::default() }, &etcd.url);
+        let code_of_puts = async |keys: &[&'static str]| {
+            let put = |key: &&'static str| RequestPut(pb::PutRequest { key: (*key).into(), ..Default::default() });
+            let success = keys.iter().map(|key| pb::RequestOp { request: Some(put(key)) }).collect();
+            let txn = pb::TxnRequest { success, ..Default::default() };
+            let mut request = request("/etcdserverpb.KV/Txn", txn.encode_to_vec());
+            request.headers_mut().insert("token", token.parse().unwrap());
+            Code::from(call(&gateway.api(), request).await.status().0)
+        };
+        assert_eq!(code_of_puts(&["/q/a", "/secret"]).await, Code::PermissionDenied, "etcd {release}");
+        for (key, code) in [("/q/a", Code::Ok), ("/q/b", Code::Ok), ("/q/c", Code::ResourceExhausted)] {
+            assert_eq!(code_of_puts(&[key]).await, code, "{key} at etcd {release}");
+        }
     }
 }
