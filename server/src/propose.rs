@@ -11,7 +11,7 @@ use forebay_proto::{
 };
 use futures::future::Either;
 use prost::Message as _;
-use tonic::Status;
+use tonic::{Code, Status};
 
 use self::limits::check_limits;
 use crate::{
@@ -111,7 +111,13 @@ impl Member {
             let applied = match proposed.map_err(|status| *status)? {
                 Either::Left(answer) => answer.await?,
                 Either::Right((request, data)) => {
-                    Box::pin(self.propose_within_quotas(&request, id, data, deadline)).await?
+                    match Box::pin(self.propose_within_quotas(&request, id, data, deadline)).await {
+                        Err(refusal) if refusal.code() == Code::ResourceExhausted => {
+                            Box::pin(self.check_refused(&request, deadline)).await?;
+                            return Err(refusal);
+                        }
+                        applied => applied?,
+                    }
                 }
             };
             timer.end(applied.is_some());
@@ -144,6 +150,18 @@ impl Member {
             None if self.0.stopping.has_started() || self.0.failed.borrow().is_some() => Err(Error::Stopped.into()),
             None => Err(deadline.passed()),
         }
+    }
+
+    /// Checks a request that a quota has refused, and that apply therefore never sees. The refusal would tell a caller
+    /// without permission whether a key exists, and its size.
+    async fn check_refused(&self, request: &InternalRaftRequest, deadline: Deadline) -> Result<(), Status> {
+        let caller = Caller::of_entry(request.header.as_ref());
+        if self.check_proposal(&caller, request).is_ok() {
+            return Ok(());
+        }
+        // This member may not have applied the entry that gives the permission.
+        self.linearize(deadline).await?;
+        Ok(self.check_proposal(&caller, request)?)
     }
 
     /// Checks the raised alarms and the caller's permissions in the same way as apply.

@@ -213,18 +213,21 @@ impl Ledger {
             let hard = self.quotas[id.quota].hard.for_write(writes.is_termination);
             let mut lacks = Shortfall::of(hard, budget.stored, budget.pending, *requested);
             if !lacks.is_none() && !lacks.uncompacted {
-                self.make_room(id, writes, objects, &mut lacks, &mut room);
+                // The objects of keys that pending requests write may change before this request is carried out.
+                self.make_room(id, writes, objects, &|key| !self.keys.contains_key(key), &mut lacks, &mut room);
             }
             if lacks.is_none() {
                 continue;
             }
             let quota = &self.quotas[id.quota];
-            let alone = Shortfall::of(hard, budget.stored, UsageDelta::default(), least[id]);
+            let mut alone = Shortfall::of(hard, budget.stored, UsageDelta::default(), least[id]);
             let waiting = !self.requests.is_empty();
-            // If other requests no longer write the same keys, the room that this request makes may be enough.
-            let helps = alone.is_none() || writes.gives_up();
+            if waiting && !alone.is_none() && !alone.uncompacted {
+                // If other requests no longer write the same keys, the room that this request makes may be enough.
+                self.make_room(id, writes, objects, &|_| true, &mut alone, &mut BTreeMap::new());
+            }
             let exceeded = |lacks: &Shortfall| lacks.exceeded(quota, id, budget.stored, *requested);
-            return Err(match waiting && helps {
+            return Err(match waiting && alone.is_none() {
                 true => QuotaDenial::Wait,
                 false => QuotaDenial::Refused(exceeded(if waiting { &alone } else { &lacks })),
             });
@@ -329,18 +332,16 @@ impl Ledger {
     }
 
     /// Searches for objects that the request itself deletes or makes smaller for certain, until they free enough room
-    /// or there are no more.
+    /// or there are no more. It uses only keys for which `is_free` is true.
     fn make_room(
         &self,
         id: &BudgetId,
         writes: &Writes<'_>,
         objects: &impl Objects,
+        is_free: &dyn Fn(&[u8]) -> bool,
         lacks: &mut Shortfall,
         room: &mut BTreeMap<Vec<u8>, Room>,
     ) {
-        // Ignore keys that other pending requests write, because their objects may change before this request is
-        // carried out.
-        let is_free = |key: &[u8]| !self.keys.contains_key(key);
         if !writes.puts().all(|(key, _)| is_free(key)) {
             return;
         }

@@ -330,6 +330,17 @@ fn the_room_that_a_delete_makes_is_used_once() {
 }
 
 #[test]
+fn a_txn_that_cannot_fit_does_not_wait_for_other_writes() {
+    let mut store = Store::new([quota("/a/", None, objects(1)), quota("/b/", None, objects(9))]);
+    store.put(b"/a/old", 10);
+    store.begin(&txn(vec![put("/b/x", 10)])).expect("there is room");
+    for first in [put("/b/y", 10), delete("/a/absent", ""), delete("/a/old", "")] {
+        let too_many = txn(vec![first, put("/a/x", 10), put("/a/y", 10)]);
+        assert_matches!(store.begin(&too_many), Err(QuotaDenial::Refused(_)));
+    }
+}
+
+#[test]
 fn a_pending_update_counts_an_object_that_is_deleted_meanwhile() {
     let mut store = Store::new([quota("/e/", None, objects(1))]);
     store.put(b"/e/a", 10);

@@ -107,11 +107,6 @@ impl<'r> Writes<'r> {
         self.certain
     }
 
-    /// Returns true if the request may free as much as it adds.
-    pub(super) fn gives_up(&self) -> bool {
-        self.certain && (!self.deletes.is_empty() || self.puts.len() > 1)
-    }
-
     pub(super) fn puts_key(&self, key: &[u8]) -> bool {
         self.puts.contains_key(key)
     }

@@ -11,14 +11,17 @@ use std::{
 use bytes::Bytes;
 use forebay_policies::{Quota, file};
 use forebay_proto::{
+    Error,
     etcdserverpb::{request_op::Request as Op, *},
     quotas::{HOLD, HoldRequest, HoldResponse},
 };
+use http::HeaderMap;
 use tonic::{Code, Status};
 
 use crate::{
+    auth::{log_in, set_up_auth},
     cluster::Cluster,
-    support::{Node, all, compaction, delete, eventually, get, grant, leased, op, put},
+    support::{Node, all, compaction, delete, error, eventually, get, grant, leased, op, put, refusal},
 };
 
 fn quotas(lines: &str) -> Vec<Quota> {
@@ -252,4 +255,18 @@ async fn a_cluster_enforces_quotas_exactly_under_every_leader() {
     })
     .await;
     assert!(acknowledged <= 400, "{acknowledged}");
+}
+
+#[tokio::test]
+async fn only_a_client_that_may_write_learns_that_a_quota_is_full() {
+    let node = Node::start().await;
+    node.member.store_quotas("p", &quotas("  - {name: one, prefix: b/, hard: {objects: 1}}\n")).await.unwrap();
+    node.put(put("b/exists", "v")).await.unwrap();
+    set_up_auth(&node).await;
+    let put_as = async |who, key| node.call_with::<PutResponse>("/etcdserverpb.KV/Put", who, &put(key, "v")).await;
+    assert!(is_exceeded(put_as(log_in(&node, "alice").await, "b/absent").await));
+    for key in ["b/exists", "b/absent"] {
+        assert_eq!(refusal(put_as(log_in(&node, "eve").await, key).await), error(Error::PermissionDenied), "{key}");
+        assert_eq!(refusal(put_as(HeaderMap::new(), key).await), error(Error::UserEmpty), "{key}");
+    }
 }
