@@ -30,7 +30,7 @@ struct MemberAddresses {
 
 /// Follows the member list whenever that is allowed, until the future is dropped.
 pub(crate) async fn run(sync: EndpointSync, pool: &Pool, client: &GatewayClient) {
-    follow(sync, pool, client).await;
+    let mut seen = follow(sync, pool, client, &[]).await;
     tracing::info!(
         "the endpoints are not the members' advertised URLs, so the gateway does not follow the member list; \
          --endpoints-auto-sync-interval=5s would follow it"
@@ -38,12 +38,14 @@ pub(crate) async fn run(sync: EndpointSync, pool: &Pool, client: &GatewayClient)
     // A member that gets other URLs is restarted.
     let mut new_connections = client.upstream().new_connections();
     while new_connections.changed().await.is_ok() {
-        follow(sync, pool, client).await;
+        seen = follow(sync, pool, client, &seen).await;
     }
 }
 
-/// Follows the member list. Returns only if the list must not be followed.
-async fn follow(sync: EndpointSync, pool: &Pool, client: &GatewayClient) {
+/// Follows the member list. If it must not be followed, this returns the endpoints that it has compared with the list.
+///
+/// `seen_before` is the last such result. These endpoints count even if they are down, as a load balancer may be.
+async fn follow(sync: EndpointSync, pool: &Pool, client: &GatewayClient, seen_before: &[Address]) -> Vec<Address> {
     let mut is_following = sync.is_explicit;
     let mut requests = pool.sync_requests();
     pool.ready().await;
@@ -60,13 +62,18 @@ async fn follow(sync: EndpointSync, pool: &Pool, client: &GatewayClient) {
             health.iter().flat_map(|(_, health)| health).filter(|it| it.rank == EndpointRank::Foreign).count();
         let connected: Vec<Address> =
             health.into_iter().filter_map(|(address, health)| is_upstream(health?.rank).then_some(address)).collect();
+        let seen: Vec<Address> = used
+            .iter()
+            .filter(|address| connected.contains(address) || seen_before.contains(address))
+            .cloned()
+            .collect();
         match current_members(sync, client, &used).await {
             // Either nothing is known about the endpoints yet, or the gateway may still switch to another cluster.
             Ok(_) if !is_following && connected.len() <= foreign => {}
             Ok(MemberAddresses { voters, learners, .. })
-                if !is_following && !are_members(&connected, &[&voters[..], &learners].concat()) =>
+                if !is_following && !are_members(&seen, &[&voters[..], &learners].concat()) =>
             {
-                return;
+                return seen;
             }
             Ok(MemberAddresses { voters, voter_ids, unusable, .. }) => {
                 (is_following, has_warned) = (true, false);

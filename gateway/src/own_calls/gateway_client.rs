@@ -19,7 +19,7 @@ use crate::{
     own_calls::{
         caller::{UpstreamCaller, decode},
         credentials::{Credentials, GatewayUser, LOGINS_MAX},
-        identity::needs_login,
+        identity::{needs_login, needs_user},
     },
     upstream::Upstream,
 };
@@ -94,9 +94,7 @@ impl GatewayClient {
                 own.forget_simple_token();
             }
             let wants_token = |status: &Status| {
-                // With a client certificate, etcd takes a call without a token as that of the certificate's user.
-                let is_denied = identity.is_anonymous() && Error::PermissionDenied.matches(status);
-                is_denied || needs_login(status) || Error::UserEmpty.matches(status)
+                needs_login(status) || Error::UserEmpty.matches(status) || identity.is_anonymous() && needs_user(status)
             };
             if !self.has_user || logins == LOGINS_MAX || !answered.as_ref().err().is_some_and(wants_token) {
                 return answered;

@@ -23,6 +23,12 @@ pub(crate) fn denial(reason: &str) -> Option<Status> {
     known.or(reason.ends_with(OLD_REVISION_IN_3_5_1).then_some(Error::AuthOldRevision)).map(Status::from)
 }
 
+/// Returns true if the upstream has refused a call without a token because it needs a user. With a client certificate,
+/// etcd takes such a call as that of the certificate's user, who may lack the permission or not exist.
+pub(crate) fn needs_user(status: &Status) -> bool {
+    [Error::UserEmpty, Error::PermissionDenied, Error::UserNotFound].iter().any(|error| error.matches(status))
+}
+
 /// Returns true if the upstream refused a JWT only because users or roles have changed since the login. That says
 /// nothing about the user's permissions, and can happen any number of times in a row.
 pub(crate) fn is_outdated_jwt(status: &Status) -> bool {

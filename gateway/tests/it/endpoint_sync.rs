@@ -6,7 +6,10 @@ use forebay_gateway::{
     Config, EndpointSync, Gateway,
     upstream::{Address, EndpointHealth, EndpointRank},
 };
-use forebay_proto::etcdserverpb::{Member, MemberListResponse, MemberRemoveRequest, ResponseHeader};
+use forebay_proto::{
+    Error,
+    etcdserverpb::{Member, MemberListResponse, MemberRemoveRequest, ResponseHeader},
+};
 use prost::Message as _;
 use tokio::time::sleep;
 
@@ -217,4 +220,30 @@ async fn the_list_is_followed_once_a_member_restarts_with_the_right_url() {
         sleep(4 * INTERVAL).await;
     };
     assert_eq!(good_endpoints("a", &fakes, correct).await, ["http://a:2379", "http://b:2379"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_load_balancer_beside_a_member_stays_although_it_is_down_when_the_member_restarts() {
+    let fakes = [(); 2].map(|()| member_with_list(7, 1, &[(1, "http://a:2379")]));
+    let restart = async |_: &Gateway| {
+        sleep(4 * INTERVAL).await;
+        fakes.iter().for_each(|fake| fake.set_up(false));
+        for fake in &fakes {
+            sleep(Duration::from_secs(1)).await;
+            fake.set_up(true);
+            sleep(4 * INTERVAL).await;
+        }
+    };
+    assert_eq!(good_endpoints("a,b", &fakes, restart).await, ["http://a:2379", "http://b:2379"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_learner_is_recognized_although_only_root_may_ask_for_its_status() {
+    for refusal in [Error::UserEmpty, Error::PermissionDenied, Error::UserNotFound] {
+        let fakes = [1, 2].map(|id| member_with_list(7, id, &[]));
+        fakes.iter().for_each(|fake| fake.refuse_probes_with(refusal));
+        fakes[1].set_status(|status| status.is_learner = true);
+        let good = good_endpoints("a,b", &fakes, async |_| sleep(INTERVAL).await).await;
+        assert_eq!(good, ["http://a:2379"], "{refusal:?}");
+    }
 }

@@ -107,8 +107,8 @@ struct Inner {
     acts: Mutex<VecDeque<FakeAction>>,
     seen: Mutex<Vec<ReceivedCall>>,
     status: Mutex<StatusResponse>,
-    /// Set if the member returns its status only to authenticated users.
-    has_auth: AtomicBool,
+    /// The refusal of probes, if the member returns its status only to authenticated users.
+    auth_refusal: Mutex<Option<Error>>,
     /// Changed to drop all connections.
     cut: watch::Sender<()>,
     connections: AtomicUsize,
@@ -135,7 +135,7 @@ impl FakeMember {
             acts: Mutex::default(),
             seen: Mutex::default(),
             status: Mutex::new(status),
-            has_auth: AtomicBool::new(false),
+            auth_refusal: Mutex::default(),
             cut: watch::Sender::new(()),
             connections: AtomicUsize::new(0),
             open: Arc::default(),
@@ -215,7 +215,11 @@ impl FakeMember {
     }
 
     pub(crate) fn enable_auth(&self) {
-        self.0.has_auth.store(true, Ordering::SeqCst);
+        self.refuse_probes_with(Error::UserEmpty);
+    }
+
+    pub(crate) fn refuse_probes_with(&self, refusal: Error) {
+        *self.0.auth_refusal.lock() = Some(refusal);
     }
 
     /// Returns all calls so far, without probes.
@@ -318,7 +322,8 @@ impl FakeMember {
             return Some(());
         }
         let probing = request.headers().get("user-agent").is_none();
-        let has_auth = self.0.has_auth.load(Ordering::SeqCst);
+        let auth_refusal = *self.0.auth_refusal.lock();
+        let has_auth = auth_refusal.is_some();
         if probing && has_auth && path == "/etcdserverpb.Watch/Watch" {
             let header = self.0.status.lock().header;
             let refusal = WatchResponse { header, watch_id: -1, created: true, canceled: true, ..Default::default() };
@@ -337,7 +342,7 @@ impl FakeMember {
             } else if is_read && status.leader == 0 {
                 Some(Error::NoLeader)
             } else {
-                has_auth.then_some(Error::UserEmpty)
+                auth_refusal
             };
             match refused {
                 None => reply(&mut respond, Some(status.encode_to_vec().into()), 0, ""),

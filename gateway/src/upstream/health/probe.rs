@@ -25,6 +25,7 @@ use super::{EndpointHealth, EndpointRank};
 use crate::{
     clock::upstream_timeout,
     gateway_id::{LOOP, VIA},
+    own_calls::identity::needs_user,
     request::call::Call,
     response::{self, ResponsePart, ResponseReader},
     upstream::{
@@ -84,8 +85,8 @@ pub(crate) async fn probe(connection: &Arc<Connection>, via: &http::HeaderValue)
         }
         Err(status) if is_loop(&status) => EndpointHealth::of(EndpointRank::Ourselves),
         Err(status) if status.code() == Code::Unavailable => EndpointHealth::failed(&status),
-        // With auth enabled, a member returns its status only to authenticated users.
-        Err(status) if Error::UserEmpty.matches(&status) => {
+        // With auth enabled, a member returns its status only to authenticated users, or only to root.
+        Err(status) if needs_user(&status) => {
             let (header, health) = tokio::join!(header_by_refusal(connection, via), health_by_refusal(connection, via));
             let ResponseHeader { cluster_id, member_id, .. } = header.unwrap_or_default();
             EndpointHealth { cluster_id, member_id, ..health }

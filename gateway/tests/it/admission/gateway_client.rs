@@ -34,8 +34,8 @@ struct AuthState {
     awaited: Option<&'static str>,
     /// Set if users have changed, so that all tokens are outdated JWTs.
     have_users_changed: bool,
-    /// Set if the connection has a client certificate, whose user has no permissions.
-    has_certificate: bool,
+    /// The refusal of a call without a token, if the connection has a client certificate.
+    certificate_refusal: Option<Error>,
     /// The calls that were carried out: method and token.
     done: Vec<(String, String)>,
 }
@@ -49,8 +49,7 @@ impl AuthState {
             return grpc::reply_message(&AuthenticateResponse { token, ..Default::default() });
         }
         let token = match token {
-            None if self.has_certificate => return grpc::refuse(Error::PermissionDenied.into()),
-            None => return grpc::refuse(Error::UserEmpty.into()),
+            None => return grpc::refuse(self.certificate_refusal.unwrap_or(Error::UserEmpty).into()),
             Some(_) if self.have_users_changed => return grpc::refuse(Error::AuthOldRevision.into()),
             Some(token) if token != own && token != "alice" => return grpc::refuse(Error::InvalidAuthToken.into()),
             Some(token) => token.to_owned(),
@@ -151,14 +150,16 @@ async fn a_gateway_that_may_not_write_its_share_says_so_until_no_rule_needs_one(
 #[tokio::test(start_paused = true)]
 async fn the_gateway_logs_in_although_the_upstream_has_verified_its_certificate() {
     let rule = "  flowRules: [{name: r, matchingPrecedence: 1, match: {}, total: {requests: 9/s}, scope: Cluster}]\n";
-    let admission = AdmissionConfig { policy: policy(rule), ..AdmissionConfig::default() };
-    let user = Some(Credentials { name: "gateway".into(), password: "secret".into(), password_file: None });
-    let upstream = AuthUpstream::default();
-    upstream.0.lock().has_certificate = true;
-    let (gateway, _) = local_gateway(&Config { admission, user, ..Config::default() }, upstream.clone());
-    time::timeout(Duration::from_secs(20), gateway.run(None)).await.expect_err("it runs on");
-    let done = &upstream.0.lock().done;
-    assert!(done.contains(&("Txn".to_owned(), "gateway-1".to_owned())), "{done:?}");
+    for refusal in [Error::PermissionDenied, Error::UserNotFound] {
+        let admission = AdmissionConfig { policy: policy(rule), ..AdmissionConfig::default() };
+        let user = Some(Credentials { name: "gateway".into(), password: "secret".into(), password_file: None });
+        let upstream = AuthUpstream::default();
+        upstream.0.lock().certificate_refusal = Some(refusal);
+        let (gateway, _) = local_gateway(&Config { admission, user, ..Config::default() }, upstream.clone());
+        time::timeout(Duration::from_secs(20), gateway.run(None)).await.expect_err("it runs on");
+        let done = &upstream.0.lock().done;
+        assert!(done.contains(&("Txn".to_owned(), "gateway-1".to_owned())), "{refusal:?}: {done:?}");
+    }
 }
 
 #[tokio::test(start_paused = true)]
