@@ -55,13 +55,13 @@ impl AdmissionState {
         while let ChargeDecision::Refuse(refusal) = charge.verdict
             && let Some(pause) = pause_after(policy, &refusal).filter(|pause| Instant::now() + *pause < until)
             && let Some(waiter) = self.waiting_pages.try_join(policy.flow(admitted.class.rule, &admitted.request()))
-            // Under old limits, the page might never pass.
-            && Arc::ptr_eq(&admitted.policy, &self.active_policy.load())
         {
             let has_same_rates =
                 || self.has_rates_of(policy.rule(admitted.class.rule), &admitted.request(), &admitted.cost);
             let paused_at = Instant::now();
-            let has_waited = sleep_while(pause, has_same_rates).boxed().await;
+            // Under old limits, the page might never pass.
+            let is_active = Arc::ptr_eq(&admitted.policy, &self.active_policy.load());
+            let has_waited = is_active && sleep_while(pause, has_same_rates).boxed().await;
             admitted.waits.rate(paused_at.elapsed());
             if !has_waited {
                 return self.pass_under_active_policy(admitted, wait_max).unwrap_or(charge);

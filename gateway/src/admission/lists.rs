@@ -76,7 +76,7 @@ const PAGE_OBJECTS_MAX: u64 = 10_000;
 const KEY_BYTES: u64 = 128;
 /// How long a list waits for memory before it is given up.
 const MEMORY_WAIT_MAX: Duration = Duration::from_secs(2);
-/// How often a list is read again, with larger pages, because its revision was compacted in the meantime.
+/// How often a list is read again, with a larger first page, because its revision was compacted in the meantime.
 const ATTEMPTS: u32 = 4;
 
 /// Reads large lists in pages.

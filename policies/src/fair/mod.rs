@@ -127,6 +127,9 @@ pub struct Occupancy {
 
 /// The part of the seats (1/16) that is reserved for queues without running requests.
 const SPARE_PART: u32 = 16;
+/// The most idle seats that [`Scheduler::demand`] counts for each one in use. The latency of a few requests says
+/// nothing about a high limit.
+const KEPT_PER_TAKEN_MAX: u32 = 3;
 
 impl Scheduler {
     /// Creates a scheduler without requests. `limit` is the initial number of seats.
@@ -294,15 +297,20 @@ impl Scheduler {
         (self.limit, self.in_use + self.unscheduled)
     }
 
-    /// The seats that count as used when the limit is adapted. If requests wait, and all other seats are kept for idle
-    /// levels, these count too. Otherwise a level with less than half of the seats could never raise the limit.
+    /// The seats that count as used when the limit is adapted. If a request waits for lack of seats, those that idle
+    /// levels keep count too. Otherwise a level with less than half of the seats could never raise the limit.
     pub fn demand(&self) -> u32 {
         let taken = self.in_use + self.unscheduled;
-        if self.waiting == 0 {
+        let lacks_seats = |(at, level): (usize, &LevelState)| {
+            let (queue, seats) = level.next();
+            level.may_take(seats) && !self.fits(at, queue, seats)
+        };
+        if self.waiting == 0 || !self.levels.iter().enumerate().filter(|(_, level)| level.waiting > 0).any(lacks_seats)
+        {
             return taken;
         }
         let kept: u32 = self.levels.iter().map(|level| level.kept.saturating_sub(level.taken())).sum();
-        if taken + kept + self.limit / SPARE_PART >= self.limit { taken + kept } else { taken }
+        taken + kept.min(KEPT_PER_TAKEN_MAX * taken)
     }
 
     /// Sets the number of seats that a level uses without [`Scheduler::enqueue`]. Call it before [`Scheduler::enqueue`]

@@ -234,10 +234,12 @@ mod tests {
     use super::*;
 
     /// Returns the limit after 50 clients have used the second of these levels for ten seconds, at a steady latency.
-    async fn limit_after_load(levels: [Level; 2]) -> u32 {
+    /// Each request takes `width` seats.
+    async fn limit_after_load(levels: [Level; 2], width: u32) -> u32 {
         let seats = Seats::new(&levels, GradientConfig { initial: 20, ..GradientConfig::default() });
         let client = async |flow| loop {
-            let entry = SeatRequest { level: LevelId(1), flow, seats: 1, bytes: 0, wait_max: Duration::from_secs(2) };
+            let entry =
+                SeatRequest { level: LevelId(1), flow, seats: width, bytes: 0, wait_max: Duration::from_secs(2) };
             let Ok(seat) = seats.take(now(), entry).await else { continue };
             let duration = Duration::from_millis(20);
             time::sleep(duration).await;
@@ -248,15 +250,19 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_limit_grows_if_an_idle_level_keeps_most_seats_but_not_for_a_level_that_may_not_borrow() {
+    async fn the_limit_grows_if_an_idle_level_keeps_most_seats_but_not_without_evidence() {
         let builtin = Policy::builtin();
         let plain = builtin.levels.iter().find(|level| level.name == "catch-all").expect("it has one");
         let level = |name: &str, shares| Level { name: name.into(), shares, lendable: Percent(100), ..plain.clone() };
-        let keeping = Level { lendable: Percent(0), ..level("idle", 65) };
-        let grown = limit_after_load([keeping, level("busy", 35)]).await;
-        assert!(grown > 60, "{grown}");
+        let keeping = |shares| Level { lendable: Percent(0), ..level("idle", shares) };
+        for (kept, width) in [(65, 1), (50, 6)] {
+            let grown = limit_after_load([keeping(kept), level("busy", 100 - kept)], width).await;
+            assert!(grown > 30, "{kept} % are kept, {width} seats each: {grown}");
+        }
         let modest = Level { borrowing: Some(Percent(0)), ..level("busy", 35) };
-        assert_eq!(limit_after_load([level("idle", 65), modest]).await, 20);
+        let lending = Level { lendable: Percent(50), ..level("idle", 65) };
+        assert_eq!(limit_after_load([lending, modest], 1).await, 20, "its own limit makes it wait");
+        assert_eq!(limit_after_load([keeping(98), level("busy", 2)], 1).await, 20, "hardly any seat is used");
     }
 
     #[tokio::test(start_paused = true)]

@@ -106,6 +106,15 @@ async fn a_page_stops_waiting_for_a_rate_that_a_new_policy_changes() {
         let (answer, ()) = tokio::join!(setup.call(page()), change);
         assert_eq!((answer.status().0, began.elapsed().as_secs_f64().round() as u64), (code, seconds), "{rate}");
     }
+
+    // These pages make short pauses, and compete for each turn.
+    let setup = Setup::new(Store::new(30, 10, Duration::ZERO), with_rate("2/s"));
+    let change = async {
+        time::sleep(Duration::from_millis(2200)).await;
+        setup.gateway.admission().set_policy(with_rate("1000/s"));
+    };
+    let (answers, ()) = tokio::join!(join_all((0..30).map(|_| setup.call(page()))), change);
+    assert_eq!(answers.iter().filter(|answer| answer.status().0 != 0).count(), 0);
 }
 
 #[tokio::test(start_paused = true)]
