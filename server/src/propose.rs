@@ -155,13 +155,12 @@ impl Member {
     /// Checks a request that a quota has refused, and that apply therefore never sees. The refusal would tell a caller
     /// without permission whether a key exists, and its size.
     async fn check_refused(&self, request: &InternalRaftRequest, deadline: Deadline) -> Result<(), Status> {
-        let caller = Caller::of_entry(request.header.as_ref());
-        if self.check_proposal(&caller, request).is_ok() {
+        if !self.auth().is_enabled() {
             return Ok(());
         }
-        // This member may not have applied the entry that gives the permission.
+        // This member may not have applied the entry that gives or takes the permission.
         self.linearize(deadline).await?;
-        Ok(self.check_proposal(&caller, request)?)
+        Ok(self.check_proposal(&Caller::of_entry(request.header.as_ref()), request)?)
     }
 
     /// Checks the raised alarms and the caller's permissions in the same way as apply.

@@ -89,6 +89,7 @@ impl<S> QuotaLayer<S> {
             headers: call.request.headers().clone(),
             admitted: Arc::clone(admitted),
             deadline: call.deadline,
+            upstream: &self.upstream,
         }
     }
 
@@ -144,6 +145,9 @@ impl<S: Handler> QuotaLayer<S> {
         }
         let pending_write = match self.reserve_bytes(&admitted, call.request.headers(), call.deadline).boxed().await {
             Ok(pending_write) => pending_write,
+            Err(refusal) if matches!(refusal.kind, RefusalKind::Quota(_)) => {
+                return self.caller(&admitted, &call).refuse_if_readable(refusal).boxed().await;
+            }
             Err(refusal) => return Ok(refusal.response()),
         };
         let answer = match demands.is_empty() {

@@ -28,10 +28,11 @@ impl Upstream {
         self.version().is_some_and(|version| version < KEYS_WITHOUT_LEASES_SINCE)
     }
 
-    /// Returns whether the upstream is known to check the same permissions for a request inside a txn as for that
-    /// request alone. Older releases do not (CVE-2026-33343 and CVE-2026-44283).
-    pub(crate) fn checks_nested_permissions(&self) -> bool {
-        matches!(self.version(), Some((3, 4, 44..) | (3, 5, 30..) | (3, 6, 11..) | (3, 7.., _) | (4.., ..)))
+    /// Returns whether every reachable member is known to check the permissions of a nested txn.
+    pub(crate) fn checks_nested_txns(&self) -> bool {
+        let Upstream::Remote(pool) = self else { return true };
+        let statuses = pool.statuses();
+        !statuses.is_empty() && statuses.iter().all(|status| checks_nested_txns(parse(&status.version)))
     }
 
     /// Returns whether every member supports RangeStream.
@@ -40,9 +41,26 @@ impl Upstream {
     }
 }
 
+/// Returns true for the releases that have the fixes for CVE-2026-33343 and CVE-2026-44283.
+fn checks_nested_txns(version: (u32, u32, u32)) -> bool {
+    matches!(version, (3, 4, 44..) | (3, 5, 30..) | (3, 6, 11..)) || version >= (3, 7, 0)
+}
+
 /// Reads the first three numbers of a version.
 pub(crate) fn parse(text: &str) -> (u32, u32, u32) {
     let mut numbers = text.split(['.', '-']).map(|part| part.parse().unwrap_or(0));
     let mut next = || numbers.next().unwrap_or(0);
     (next(), next(), next())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_minor_release_checks_nested_txns_from_a_patch_of_its_own() {
+        for (before, fixed) in [("3.4.43", "3.4.44"), ("3.5.29", "3.5.30"), ("3.6.10", "3.6.11"), ("3.3.99", "3.7.0")] {
+            assert_eq!([before, fixed].map(|text| checks_nested_txns(parse(text))), [false, true], "{fixed}");
+        }
+    }
 }

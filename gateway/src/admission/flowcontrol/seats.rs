@@ -255,9 +255,9 @@ mod tests {
         let plain = builtin.levels.iter().find(|level| level.name == "catch-all").expect("it has one");
         let level = |name: &str, shares| Level { name: name.into(), shares, lendable: Percent(100), ..plain.clone() };
         let keeping = |shares| Level { lendable: Percent(0), ..level("idle", shares) };
-        for (kept, width) in [(65, 1), (50, 6)] {
+        for (kept, width, least) in [(65, 1, 60), (50, 6, 30)] {
             let grown = limit_after_load([keeping(kept), level("busy", 100 - kept)], width).await;
-            assert!(grown > 30, "{kept} % are kept, {width} seats each: {grown}");
+            assert!(grown > least, "{kept} % are kept, {width} seats each: {grown}");
         }
         let modest = Level { borrowing: Some(Percent(0)), ..level("busy", 35) };
         let lending = Level { lendable: Percent(50), ..level("idle", 65) };

@@ -6,11 +6,11 @@ use bytes::Bytes;
 use forebay_edge::{Body, Response, grpc};
 use forebay_policies::Quota;
 use forebay_proto::{
-    Error,
+    Error, KeyRange,
     etcdserverpb::{RangeRequest, RangeResponse, RequestOp, TxnRequest, TxnResponse},
     methods::{Method, RANGE, TXN},
 };
-use futures::FutureExt as _;
+use futures::{FutureExt as _, future::try_join_all};
 use http::HeaderMap;
 use prost::Message;
 use tokio::time::{self, Instant};
@@ -29,6 +29,7 @@ use crate::{
         call::{Call, CallFailure, Handler},
     },
     response,
+    upstream::Upstream,
 };
 
 /// The time limit for a read as the gateway's own user. The write's own limit is usually shorter.
@@ -63,6 +64,7 @@ pub(super) struct QuotaCaller<'a, S> {
     pub(super) headers: HeaderMap,
     pub(super) admitted: Arc<AdmittedRequest>,
     pub(super) deadline: Option<Instant>,
+    pub(super) upstream: &'a Upstream,
 }
 
 impl<S: Handler> QuotaCaller<'_, S> {
@@ -126,6 +128,30 @@ impl<S: Handler> QuotaCaller<'_, S> {
         }
         let response: RangeResponse = self.read(RANGE, &guard::count_of(&budget.range()), &[]).await?;
         Ok(budget.count(response.count.cast_unsigned()))
+    }
+
+    /// Returns the response for a refusal that reveals the sizes of the written keys, or the upstream's error if the
+    /// client may not read them.
+    pub(super) async fn refuse_if_readable(&self, refusal: Refusal) -> Result<Box<Response>, CallFailure> {
+        let summaries = self.admitted.summary.iter();
+        let keys: Vec<&Bytes> = summaries
+            .flat_map(|summary| summary.puts.iter().map(|put| &summary.keys[put.key]))
+            .filter_map(|keys| if let KeyRange::Key(key) = keys { Some(key) } else { None })
+            .collect();
+        match self.count_existing(&keys, guard::LATEST).await {
+            Ok(_) | Err(ReadFailure::Uncountable) => Ok(refusal.response()),
+            Err(ReadFailure::Status(status)) => Ok(status_response(status)),
+            Err(ReadFailure::Call(failure)) => Err(failure),
+        }
+    }
+
+    /// Fails if the client lacks a permission for its txn, and the upstream might not notice that in a nested one.
+    pub(super) async fn check_before_nesting(&self) -> Result<(), ReadFailure> {
+        if self.admitted.token.is_none() || self.upstream.checks_nested_txns() {
+            return Ok(());
+        }
+        let probes = self.admitted.txn().into_iter().flat_map(guard::permission_probes);
+        try_join_all(probes.map(async |probe| self.read_as_client::<TxnResponse>(TXN, &probe).await)).await.map(drop)
     }
 
     /// Returns how many of these keys exist at a revision.

@@ -176,6 +176,16 @@ pub(super) fn wrap_update(method: &Method, message: &Bytes, keys: &[&Bytes]) -> 
     with_operation(&TxnRequest { compare: keys.iter().map(exists).collect(), ..TxnRequest::default() }, method, message)
 }
 
+/// Returns txns that do nothing, and together need the same permissions as this one. Their operations are in the branch
+/// that is not taken.
+pub(super) fn permission_probes(txn: TxnRequest) -> impl Iterator<Item = TxnRequest> {
+    let read = |Compare { key, range_end, .. }| RequestOp {
+        request: Some(Request::RequestRange(RangeRequest { key, range_end, ..RangeRequest::default() })),
+    };
+    let branches = [txn.compare.into_iter().map(read).collect(), txn.success, txn.failure];
+    branches.into_iter().filter(|ops| !ops.is_empty()).map(|failure| TxnRequest { failure, ..TxnRequest::default() })
+}
+
 fn with_operation(txn: &TxnRequest, method: &Method, message: &Bytes) -> Bytes {
     let op = if method.path == TXN { TXN_OP } else { PUT_OP };
     let mut inner = BytesMut::with_capacity(message.len() + 16);

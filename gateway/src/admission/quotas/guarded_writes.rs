@@ -23,7 +23,7 @@ use tokio::{
 use super::{
     QuotaLayer,
     budget::{CountedBudget, GuardState},
-    counting::{EarlyAnswer, QuotaCaller, in_time, invalid_response, status_response},
+    counting::{EarlyAnswer, QuotaCaller, ReadFailure, in_time, invalid_response, status_response},
     guard::{self, GuardUpdate, GuardedOutcome},
     object_quotas::BudgetDemand,
     undecided,
@@ -49,12 +49,10 @@ enum Attempt {
 }
 
 impl<S: Handler> QuotaLayer<S> {
-    /// Sends a write that may create objects in budgets that are near their limits. Without `may_wrap`, it runs alone
-    /// and without its guards.
+    /// Sends a write that may create objects in budgets that are near their limits.
     pub(super) async fn send_with_guards(
         &self,
         mut near: Vec<&BudgetDemand<'_>>,
-        may_wrap: bool,
         upstream: &QuotaCaller<'_, S>,
         call: Box<Call>,
         until: Instant,
@@ -62,7 +60,7 @@ impl<S: Handler> QuotaLayer<S> {
         // All writes lock budgets in the same order, so that two writes cannot wait for each other.
         near.sort_by_key(|demand| Arc::as_ptr(&demand.budget).addr());
         let mut locked = self.lock_unless_full(&near, upstream, until).await?;
-        let (mut outdated, mut is_guard_refused) = (None, !may_wrap);
+        let (mut outdated, mut is_guard_refused) = (None, false);
         for attempt in 0..ATTEMPTS {
             let updates = self.plan_updates(&mut locked, outdated, upstream, until).await?;
             if attempt < CONCURRENT_ATTEMPTS && !is_guard_refused && updates.iter().all(GuardUpdate::allows_concurrency)
@@ -242,6 +240,15 @@ async fn send_wrapped(
     txn: Bytes,
     budgets: usize,
 ) -> Result<Attempt, EarlyAnswer> {
+    match upstream.check_before_nesting().boxed().await {
+        Ok(()) => {}
+        Err(ReadFailure::Status(status)) if !may_be_due_to_the_guard(&status) => {
+            return Err(Ok(status_response(status)));
+        }
+        Err(ReadFailure::Call(failure)) => return Err(Err(failure)),
+        // The upstream decides about the write alone.
+        Err(_) => return Ok(Attempt::GuardRefused),
+    }
     let response = upstream.call(TXN, txn).await.map_err(Err)?;
     match response::unary_of_any_length(response).await.map_err(Err)? {
         Ok((message, _)) => {

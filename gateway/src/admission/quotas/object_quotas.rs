@@ -15,10 +15,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use forebay_edge::Response;
-use forebay_policies::{Mode, Quota, Rpc, quota::KubernetesWrite};
-use forebay_proto::{KeyRange, etcdserverpb::PutRequest};
+use forebay_policies::{Mode, Quota, quota::KubernetesWrite};
+use forebay_proto::KeyRange;
 use futures::FutureExt as _;
-use prost::Message as _;
 use tokio::time::{self, Instant};
 
 use super::{
@@ -107,24 +106,13 @@ impl<S: Handler> QuotaLayer<S> {
         }
         // An update need not wait behind other writes. The read keeps creates that will be refused out of etcd's log.
         let keys: Vec<&Bytes> = near.iter().flat_map(|demand| demand.keys.iter().copied()).collect();
-        let may_wrap = self.may_wrap(&upstream.admitted);
-        if may_wrap
-            && kubernetes_write.is_none()
+        if kubernetes_write.is_none()
             && near.iter().any(|demand| demand.budget.has_guarded_writes())
             && in_time(near[0].quota, until, upstream.count_existing(&keys, LATEST)).await? == keys.len() as i64
             && let Some(response) = send_as_update(upstream, call.method, &keys).await?
         {
             return Ok(response);
         }
-        self.send_with_guards(near, may_wrap, upstream, call, until).await
-    }
-
-    /// Returns false if the upstream might skip a check of the user's permissions for a write inside another txn.
-    fn may_wrap(&self, admitted: &AdmittedRequest) -> bool {
-        let is_plain_put = || {
-            admitted.rpc == Rpc::Put
-                && PutRequest::decode(admitted.message.clone()).is_ok_and(|put| !put.prev_kv && put.lease == 0)
-        };
-        admitted.token.is_none() || self.upstream.checks_nested_permissions() || is_plain_put()
+        self.send_with_guards(near, upstream, call, until).await
     }
 }

@@ -92,12 +92,20 @@ impl<S: Handler> QuotaLayer<S> {
             return None;
         }
         let (inner, admission, budget) = (Arc::clone(&self.inner), self.admission.clone(), Arc::clone(budget));
-        let (headers, admitted) = (upstream.headers.clone(), Arc::clone(&upstream.admitted));
+        let (headers, admitted, upstream) =
+            (upstream.headers.clone(), Arc::clone(&upstream.admitted), self.upstream.clone());
         Some(tokio::spawn(async move {
             let (_counting, until) = (counting, Instant::now() + COUNT_MAX);
             let gateway_client = admission.0.gateway_client.get().map(|own| &**own);
-            let upstream = QuotaCaller { inner: &*inner, gateway_client, headers, admitted, deadline: Some(until) };
-            time::timeout_at(until, upstream.counted(&budget)).await.map_or(Ok(()), |counted| counted.map(drop))
+            let caller = QuotaCaller {
+                inner: &*inner,
+                gateway_client,
+                headers,
+                admitted,
+                deadline: Some(until),
+                upstream: &upstream,
+            };
+            time::timeout_at(until, caller.counted(&budget)).await.map_or(Ok(()), |counted| counted.map(drop))
         }))
     }
 }

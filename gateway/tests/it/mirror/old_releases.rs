@@ -177,5 +177,10 @@ async fn an_object_quota_holds_and_switches_off_no_check_of_permissions() {
         for (key, code) in [("/q/a", Code::Ok), ("/q/b", Code::Ok), ("/q/c", Code::ResourceExhausted)] {
             assert_eq!(code_of_puts(&[key]).await, code, "{key} at etcd {release}");
         }
+        let guards = pb::RangeRequest { key: "forebay/".into(), range_end: "forebay0".into(), ..Default::default() };
+        let mut read = request("/etcdserverpb.KV/Range", guards.encode_to_vec());
+        read.headers_mut().insert("token", token.parse().unwrap());
+        let found = pb::RangeResponse::decode(call(&gateway.api(), read).await.messages.remove(0)).unwrap();
+        assert_eq!(found.count, 1, "the writes have a guard at etcd {release}");
     }
 }

@@ -2,7 +2,7 @@
 //! and why.
 
 use forebay_gateway::mirror::Credentials;
-use forebay_proto::KeyRange;
+use forebay_proto::{Error, KeyRange};
 use tokio::time::Instant;
 
 use super::{quotas::with_quota, *};
@@ -159,12 +159,12 @@ async fn the_largest_txns_that_etcd_accepts_work_under_a_quota() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_client_with_narrow_permissions_gets_the_quota_error() {
+async fn only_a_client_that_may_read_its_keys_gets_the_quota_error() {
     let user = Credentials { name: "gateway".into(), password: "secret".into(), password_file: None };
     let mirror = MirrorConfig { user: Some(user), ..MirrorConfig::default() };
     let etcd = FakeEtcd::new();
     let own = KeyRange::Range("/q/".into(), "/q0".into());
-    etcd.enable_auth(&[("gateway", &[KeyRange::all()]), ("writer", &[own])]);
+    etcd.enable_auth(&[("gateway", &[KeyRange::all()]), ("writer", &[own]), ("stranger", &[])]);
     let setup = Setup::configured(etcd, with_quota("bytes: 100", "Enforce", Some(mirror))).await;
     let put = |key: &'static str| {
         let put = pb::PutRequest { key: key.into(), value: vec![b'v'; 60].into(), ..Default::default() };
@@ -173,6 +173,10 @@ async fn a_client_with_narrow_permissions_gets_the_quota_error() {
     assert_eq!(put("/q/a").await.status(), (0, String::new()));
     let (code, text) = put("/q/b").await.status();
     assert_eq!((code, text.contains("quota small exceeded: 64 of 100 bytes")), (8, true), "{text}");
+    for (user, error) in [(Some("stranger"), Error::PermissionDenied), (None, Error::UserEmpty)] {
+        let put = pb::PutRequest { key: "/q/a".into(), value: vec![b'v'; 200].into(), ..Default::default() };
+        assert_eq!(setup.call("KV/Put", put.encode_to_vec(), user).await.status().1, error.message());
+    }
 }
 
 #[tokio::test(start_paused = true)]
