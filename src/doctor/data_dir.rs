@@ -28,7 +28,7 @@ pub(super) struct DataDir {
     pub(super) free_bytes: Option<u64>,
 }
 
-/// What a data directory turned out to be.
+/// The state in which a data directory was found.
 #[derive(Clone, Debug, Default)]
 pub(super) enum DirState {
     /// It is no data directory, because this db file does not exist.

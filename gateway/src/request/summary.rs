@@ -104,6 +104,14 @@ impl RequestSummary {
         self.writes[0].max(self.writes[1])
     }
 
+    /// Returns each put with its key.
+    pub(crate) fn puts_by_key(&self) -> impl Iterator<Item = (&Bytes, &PutSummary)> + Clone {
+        self.puts.iter().filter_map(|put| match &self.keys[put.key] {
+            KeyRange::Key(key) => Some((key, put)),
+            _ => None,
+        })
+    }
+
     /// Returns the memory that the summary takes. For a txn of many short operations, it is more than the message's.
     pub(crate) fn memory_bytes(&self) -> usize {
         self.keys.capacity() * size_of::<KeyRange>()

@@ -131,6 +131,11 @@ impl LevelState {
         self.in_use + self.unscheduled
     }
 
+    /// The seats that the level keeps and does not use.
+    pub fn kept_idle(&self) -> u32 {
+        self.kept.saturating_sub(self.taken())
+    }
+
     /// Returns true if requests of the queue are running.
     pub fn runs(&self, queue: u32) -> bool {
         self.queues[queue as usize].running > 0

@@ -309,7 +309,7 @@ impl Scheduler {
         {
             return taken;
         }
-        let kept: u32 = self.levels.iter().map(|level| level.kept.saturating_sub(level.taken())).sum();
+        let kept: u32 = self.levels.iter().map(LevelState::kept_idle).sum();
         taken + kept.min(KEPT_PER_TAKEN_MAX * taken)
     }
 
@@ -366,7 +366,7 @@ impl Scheduler {
     /// has to run alone.
     fn fits(&self, at: usize, queue: u32, seats: u32) -> bool {
         let others = self.levels.iter().enumerate().filter(|(other, _)| *other != at);
-        let kept: u32 = others.clone().map(|(_, level)| level.kept.saturating_sub(level.taken())).sum();
+        let kept: u32 = others.clone().map(|(_, level)| level.kept_idle()).sum();
         // A queue with running requests leaves the last seats to other queues. So a new flow does not have to wait
         // until a seat is returned.
         let spare = if self.levels[at].runs(queue) { self.limit / SPARE_PART } else { 0 };

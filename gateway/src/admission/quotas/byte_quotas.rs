@@ -17,7 +17,6 @@ use forebay_policies::{
     Mode, Quota, prefix,
     quota::{QuotaDenial, QuotaExceeded, Writes, is_termination},
 };
-use forebay_proto::KeyRange;
 use http::HeaderMap;
 use tokio::time::{self, Instant};
 use tonic::Code;
@@ -77,10 +76,7 @@ impl<S> QuotaLayer<S> {
         deadline: Option<Instant>,
     ) -> Result<Option<PendingWrite>, Refusal> {
         let Some(summary) = &admitted.summary else { return Ok(None) };
-        let puts = summary.puts.iter().filter_map(|put| match &summary.keys[put.key] {
-            KeyRange::Key(key) => Some((&key[..], (key.len() + put.value_bytes) as u64)),
-            _ => None,
-        });
+        let puts = summary.puts_by_key().map(|(key, put)| (&key[..], (key.len() + put.value_bytes) as u64));
         let concerns = |quota: &&Quota| puts.clone().any(|(key, _)| key.starts_with(&quota.prefix));
         let Admission(shared) = &self.admission;
         let active_policy = shared.active_policy.load_full();

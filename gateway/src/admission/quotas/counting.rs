@@ -6,7 +6,7 @@ use bytes::Bytes;
 use forebay_edge::{Body, Response, grpc};
 use forebay_policies::Quota;
 use forebay_proto::{
-    Error, KeyRange,
+    Error,
     etcdserverpb::{RangeRequest, RangeResponse, RequestOp, TxnRequest, TxnResponse},
     methods::{Method, RANGE, TXN},
 };
@@ -68,18 +68,20 @@ pub(super) struct QuotaCaller<'a, S> {
 }
 
 impl<S: Handler> QuotaCaller<'_, S> {
-    pub(super) async fn call(&self, path: &str, frame: Bytes) -> Result<Box<Response>, CallFailure> {
+    /// Sends a framed message, and returns the message of the response.
+    pub(super) async fn call(&self, path: &str, frame: Bytes) -> Result<Bytes, ReadFailure> {
         let mut request = http::Request::new(Body::full(frame));
         *request.method_mut() = http::Method::POST;
         *request.uri_mut() = path.parse().expect("a method's path is a URI");
         *request.headers_mut() = self.headers.clone();
         let call = Call::new(Method::find(path), self.deadline, Some(Arc::clone(&self.admitted)), request);
-        self.inner.handle(call).boxed().await
+        let response = self.inner.handle(call).boxed().await?;
+        let (message, _) = response::unary_of_any_length(response).await?.map_err(ReadFailure::Status)?;
+        Ok(message)
     }
 
     async fn read_as_client<M: Message + Default>(&self, path: &str, request: &impl Message) -> Result<M, ReadFailure> {
-        let response = self.call(path, grpc::encode(request)).await?;
-        let (message, _) = response::unary_of_any_length(response).await?.map_err(ReadFailure::Status)?;
+        let message = self.call(path, grpc::encode(request)).await?;
         Ok(M::decode(message).map_err(|_| invalid_response())?)
     }
 
@@ -133,11 +135,8 @@ impl<S: Handler> QuotaCaller<'_, S> {
     /// Returns the response for a refusal that reveals the sizes of the written keys, or the upstream's error if the
     /// client may not read them.
     pub(super) async fn refuse_if_readable(&self, refusal: Refusal) -> Result<Box<Response>, CallFailure> {
-        let summaries = self.admitted.summary.iter();
-        let keys: Vec<&Bytes> = summaries
-            .flat_map(|summary| summary.puts.iter().map(|put| &summary.keys[put.key]))
-            .filter_map(|keys| if let KeyRange::Key(key) = keys { Some(key) } else { None })
-            .collect();
+        let puts = self.admitted.summary.iter().flat_map(|summary| summary.puts_by_key());
+        let keys: Vec<&Bytes> = puts.map(|(key, _)| key).collect();
         match self.count_existing(&keys, guard::LATEST).await {
             Ok(_) | Err(ReadFailure::Uncountable) => Ok(refusal.response()),
             Err(ReadFailure::Status(status)) => Ok(status_response(status)),

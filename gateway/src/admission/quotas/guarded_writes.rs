@@ -240,22 +240,17 @@ async fn send_wrapped(
     txn: Bytes,
     budgets: usize,
 ) -> Result<Attempt, EarlyAnswer> {
-    match upstream.check_before_nesting().boxed().await {
-        Ok(()) => {}
-        Err(ReadFailure::Status(status)) if !may_be_due_to_the_guard(&status) => {
-            return Err(Ok(status_response(status)));
-        }
-        Err(ReadFailure::Call(failure)) => return Err(Err(failure)),
-        // The upstream decides about the write alone.
-        Err(_) => return Ok(Attempt::GuardRefused),
-    }
-    let response = upstream.call(TXN, txn).await.map_err(Err)?;
-    match response::unary_of_any_length(response).await.map_err(Err)? {
-        Ok((message, _)) => {
+    let sending = async {
+        upstream.check_before_nesting().await?;
+        upstream.call(TXN, txn).await
+    };
+    match sending.boxed().await {
+        Ok(message) => {
             guard::unwrap(method, &message, budgets).map(Attempt::Decided).ok_or_else(|| Err(invalid_response()))
         }
-        Err(status) if may_be_due_to_the_guard(&status) => Ok(Attempt::GuardRefused),
-        Err(status) => Err(Ok(status_response(status))),
+        Err(ReadFailure::Status(status)) if !may_be_due_to_the_guard(&status) => Err(Ok(status_response(status))),
+        Err(ReadFailure::Call(failure)) => Err(Err(failure)),
+        Err(ReadFailure::Status(_) | ReadFailure::Uncountable) => Ok(Attempt::GuardRefused),
     }
 }
 

@@ -16,7 +16,6 @@ use std::sync::Arc;
 use bytes::Bytes;
 use forebay_edge::Response;
 use forebay_policies::{Mode, Quota, quota::KubernetesWrite};
-use forebay_proto::KeyRange;
 use futures::FutureExt as _;
 use tokio::time::{self, Instant};
 
@@ -61,8 +60,7 @@ impl<S: Handler> QuotaLayer<S> {
         let mut demands: Vec<BudgetDemand<'a>> = Vec::new();
         let Some(summary) = &admitted.summary else { return demands };
         for quota in &admitted.policy.policy.quotas {
-            for put in &summary.puts {
-                let KeyRange::Key(key) = &summary.keys[put.key] else { continue };
+            for (key, _) in summary.puts_by_key() {
                 // A gateway that may no longer ask the cluster may not read the guards either.
                 if !key.starts_with(&quota.prefix) || self.admission.0.upstream_quotas.held_last(quota) {
                     continue;

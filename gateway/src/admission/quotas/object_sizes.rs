@@ -5,7 +5,6 @@ use forebay_policies::{
     Mode, Quota,
     quota::{Resource, is_termination},
 };
-use forebay_proto::KeyRange;
 use tokio::time::Instant;
 
 use super::{
@@ -27,9 +26,8 @@ impl<S: Handler> QuotaLayer<S> {
     pub(super) fn oversized_puts<'a>(&self, admitted: &'a AdmittedRequest) -> Vec<OversizedPut<'a>> {
         let Some(summary) = &admitted.summary else { return Vec::new() };
         let quotas = admitted.policy.policy.quotas.iter();
-        let pairs = quotas.flat_map(|quota| summary.puts.iter().map(move |put| (quota, put)));
-        let oversized = pairs.filter_map(|(quota, put)| {
-            let KeyRange::Key(key) = &summary.keys[put.key] else { return None };
+        let pairs = quotas.flat_map(|quota| summary.puts_by_key().map(move |(key, put)| (quota, key, put)));
+        let oversized = pairs.filter_map(|(quota, key, put)| {
             let (bytes, bytes_max) = ((key.len() + put.value_bytes) as u64, quota.hard.object_bytes?);
             (bytes > bytes_max && key.starts_with(&quota.prefix) && !self.admission.0.upstream_quotas.holds(quota))
                 .then_some(OversizedPut { quota, key, bytes, bytes_max })
