@@ -66,6 +66,7 @@ pub mod health {
 }
 
 mod error;
+pub mod escape;
 pub mod http_error;
 pub mod json;
 pub mod methods;

@@ -38,8 +38,12 @@ pub enum NestingError {
 
 /// Decodes a txn.
 pub fn decode_txn(bytes: Bytes) -> Result<TxnRequest, NestingError> {
+    decode_up_to(bytes, TXN_DEPTH_MAX)
+}
+
+fn decode_up_to(bytes: Bytes, depth_max: usize) -> Result<TxnRequest, NestingError> {
     TxnRequest::decode(bytes.clone()).or_else(|_| match txn_depth(&bytes)? {
-        depth if depth <= TXN_DEPTH_MAX => Ok(txn(bytes)?),
+        depth if depth <= depth_max => Ok(txn(bytes)?),
         depth => Err(NestingError::TooDeep(depth)),
     })
 }
@@ -89,14 +93,14 @@ pub fn each_part(txn: &mut TxnRequest, op: &mut impl FnMut(&mut Request), compar
     }
 }
 
-/// Decodes the content of a raft entry.
+/// Decodes the content of a raft entry. Its txn may have one more level, because a member wraps some txns in another.
 pub fn decode_raft_request(bytes: Bytes) -> Result<InternalRaftRequest, NestingError> {
     InternalRaftRequest::decode(bytes.clone()).or_else(|_| {
         let mut request = InternalRaftRequest::default();
         for field in Fields(bytes) {
             match field? {
                 Field { number: raft_field::TXN, value: Some(value), .. } => {
-                    extend(request.txn.get_or_insert_default(), decode_txn(value)?);
+                    extend(request.txn.get_or_insert_default(), decode_up_to(value, TXN_DEPTH_MAX + 1)?);
                 }
                 field => request.merge(field.whole)?,
             }
@@ -182,14 +186,14 @@ fn extend(txn: &mut TxnRequest, more: TxnRequest) {
 }
 
 /// The fields of an encoded message, in order.
-struct Fields(Bytes);
+pub(crate) struct Fields(pub(crate) Bytes);
 
-struct Field {
-    number: u32,
+pub(crate) struct Field {
+    pub(crate) number: u32,
     /// The tag and the value.
-    whole: Bytes,
+    pub(crate) whole: Bytes,
     /// The value of a length-delimited field.
-    value: Option<Bytes>,
+    pub(crate) value: Option<Bytes>,
 }
 
 impl Fields {
@@ -270,6 +274,13 @@ mod tests {
             let request = InternalRaftRequest { header, txn: Some(wanted), ..Default::default() };
             assert_eq!(decode_raft_request(request.encode_to_vec().into()).unwrap(), request, "{depth}");
         }
+    }
+
+    #[test]
+    fn an_entry_has_room_for_a_txn_around_the_deepest_one() {
+        let entry = |depth| InternalRaftRequest { txn: Some(nested(depth)), ..Default::default() }.encode_to_vec();
+        assert!(decode_raft_request(entry(TXN_DEPTH_MAX + 1).into()).is_ok());
+        assert_matches!(decode_raft_request(entry(TXN_DEPTH_MAX + 2).into()), Err(NestingError::TooDeep(_)));
     }
 
     #[test]

@@ -37,15 +37,23 @@ impl Member {
     /// Does the same as [`Member::check_space`] for a write that is accepted even if memory is full.
     pub(crate) async fn check_db_space(&self, cost: u64) -> Result<(), Error> {
         let fits = |quota| self.0.backend.size() + cost < quota;
-        let shortage = match self.0.config.quota_backend_bytes.is_none_or(fits) {
-            true if self.0.backend.reserve.try_reserve(cost) => return Ok(()),
-            true => Shortage::Disk,
-            false => Shortage::Quota,
-        };
+        match self.0.config.quota_backend_bytes.is_none_or(fits) {
+            true => self.check_disk_space(cost).await,
+            false => Err(self.refuse_for(Shortage::Quota).await),
+        }
+    }
+
+    /// Does the same as [`Member::check_db_space`] for bytes that etcd does not count against the backend quota.
+    pub(crate) async fn check_disk_space(&self, bytes: u64) -> Result<(), Error> {
+        if self.0.backend.reserve.try_reserve(bytes) { Ok(()) } else { Err(self.refuse_for(Shortage::Disk).await) }
+    }
+
+    /// Raises the NOSPACE alarm, and returns the error for the write that has caused it.
+    async fn refuse_for(&self, shortage: Shortage) -> Error {
         let member = self.clone();
         // Runs as a task of its own, because the client may cancel its request.
         let _ = tokio::spawn(async move { member.raise_nospace(shortage).await }).await;
-        Err(Error::NoSpace)
+        Error::NoSpace
     }
 
     /// Proposes a request and returns its outcome. Apply checks the permissions of `caller`.

@@ -51,7 +51,9 @@ use crate::{
         upkeep,
     },
     member::{Member, MemberEnd, MemberInner},
-    membership::{announce, bootstrap, cluster::ClusterView, cluster_version, downgrade, history, peer_urls},
+    membership::{
+        announce, bootstrap, change::LearnerLimit, cluster::ClusterView, cluster_version, downgrade, history, peer_urls,
+    },
     metrics::{self, Metrics},
     peer::{PeerClient, PeerIdentity, PeerMetrics, PeerService, Peers, SnapshotReceiver, Timeouts, id_text},
     propose::waiters::{RequestIds, Waiters},
@@ -126,7 +128,11 @@ async fn start_from_files(
         None => {
             let plan = bootstrap::plan(&config, &client, &peer_ports.ports).await?;
             if !config.force_new_cluster && !plan.can_use_db(&state) {
-                return Err(StartError::MissingLog { log: config.wal_path(), db: db.path().to_owned() });
+                let (log, unused) = (config.wal_path(), config.default_wal_path());
+                return Err(match wal::written_at(&unused) {
+                    Some(_) => StartError::LogInDataDir { log, unused },
+                    None => StartError::MissingLog { log, db: db.path().to_owned() },
+                });
             }
             Some(if config.force_new_cluster { plan.avoiding(&state.membership.removed) } else { plan })
         }
@@ -250,7 +256,9 @@ async fn start_from_files(
     }
     let peer_metrics = PeerMetrics::register(registry)?;
     let peers = Peers::new(identity, client, log.handle(), cluster.clone(), peer_metrics, memory.clone());
-    peers.set(&others.unwrap_or_default(), &[]);
+    let others = others.unwrap_or_default();
+    peers.set(&others, &[]);
+    let added = others.iter().map(|member| member.id).chain([member_id]).collect();
     peers.set(&state.membership.members, &state.membership.removed);
     let prepared = Arc::new(Mutex::new(None));
     let receiver = SnapshotReceiver::new(backend.clone(), config.lease_rules(), memory.clone(), prepared.clone());
@@ -265,7 +273,7 @@ async fn start_from_files(
     };
     let replica = Replica {
         machine: ReplicatedState::new(restored, cluster.clone(), compactor, metrics.apply.clone(), quotas.clone()),
-        max_learners: config.max_learners,
+        learner_limit: LearnerLimit { max: config.max_learners, added },
         clock: Clock::System,
         prepared,
         backend: backend.clone(),

@@ -51,7 +51,8 @@ pub async fn keep_in_sync(member: Member, mut file: PolicyFile, mut policy: Poli
                 "the cluster enforces other quotas than this file's: another member or a gateway has stored its own"
             );
         }
-        let is_outdated = is_replaced || differs && last_error.is_some();
+        let is_missing = record.is_empty() && !enforced.is_empty();
+        let is_outdated = is_replaced || (differs || is_missing) && last_error.is_some();
         is_current.set(i64::from(is_file_valid && !is_outdated));
         if has_stored {
             if enforced.is_empty() || !record.is_empty() {

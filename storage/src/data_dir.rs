@@ -82,6 +82,7 @@ pub struct LockedDataDir {
     db_path: PathBuf,
     /// `None` if the db file is not in a data directory.
     wal_dir: Option<PathBuf>,
+    had_db: bool,
     /// The locked db file, until it is opened.
     db: Mutex<Option<Box<dyn DiskFile>>>,
     /// The locked segments of the log, oldest first, until the log is opened.
@@ -126,7 +127,8 @@ impl LockedDataDir {
         // locked, it would give up.
         let db = if disk.exists(db_path) { Some(lock_db(&*disk, db_path)?) } else { None };
         let segments = wal_dir.as_ref().map_or(Ok(Vec::new()), |dir| lock_segments(&*disk, dir))?;
-        Ok(Self { disk, db_path: db_path.to_owned(), wal_dir, db: Mutex::new(db), segments: Mutex::new(segments) })
+        let (had_db, db, segments) = (db.is_some(), Mutex::new(db), Mutex::new(segments));
+        Ok(Self { disk, db_path: db_path.to_owned(), wal_dir, had_db, db, segments })
     }
 
     /// The disk that holds the directory.
@@ -139,6 +141,12 @@ impl LockedDataDir {
     #[must_use]
     pub fn db_path(&self) -> &Path {
         &self.db_path
+    }
+
+    /// Returns true if the db file existed when the directory was locked. Opening it creates it.
+    #[must_use]
+    pub fn had_db(&self) -> bool {
+        self.had_db
     }
 
     /// The directory of the db file and the snapshot files.

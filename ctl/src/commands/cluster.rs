@@ -45,6 +45,11 @@ pub async fn add(call: Rc<Call>) -> CommandResult {
     let role = if member.is_learner { " as learner " } else { " " };
     let sentence = format!("Member {:16x} added{role}to cluster {:16x}", member.id, cluster(answer.header.as_ref()));
     let environment = environment(name, &urls, &answer);
+    if answer.members.iter().any(|other| other.name == *name) {
+        screen::print_hint(&format!(
+            "Another member is called {name}. Give the new one another name in the variables below."
+        ));
+    }
     call.print(&ChangeResponse { sentence, answer })?;
     if call.printer()?.format == Format::Simple {
         screen::print_line(&environment)?;

@@ -109,6 +109,8 @@ fn log_in(auth: &Auth, request: &InternalAuthenticateRequest, position: EntryPos
         }
     })?;
     match auth.tokens() {
+        // etcd would not know the user in the entries that this member proposes for the token.
+        Tokens::Simple(_) if forebay_proto::escape::is_escaped(&request.name) => {}
         Tokens::Simple(tokens) => tokens.assign(&request.name, &request.simple_token, position.index, position.now),
         Tokens::Jwt(_) => {}
         Tokens::None => return Err(Error::AuthFailed),

@@ -6,6 +6,7 @@
 use bytes::Bytes;
 use forebay_proto::{
     NestingError, decode_raft_request,
+    escape::escape_raft_request,
     etcdserverpb::{InternalRaftRequest, RangeRequest, RequestHeader},
     membershippb::{Attributes, ClusterMemberAttrSetRequest, ClusterVersionSetRequest},
 };
@@ -72,11 +73,17 @@ pub fn read_entry(data: Bytes) -> Result<InternalRaftRequest, EntryError> {
         if let Some(request) = announcement_of_any_bytes(data.clone()) {
             return Ok(request);
         }
-        match V2Request::decode(data) {
-            Ok(request) => announcement(request),
-            Err(_) => Err(EntryError::NoRequest(error)),
+        match V2Request::decode(data.clone()) {
+            // Most entries of the current API are v2 requests without any fields.
+            Ok(request) if !request.method.is_empty() => announcement(request),
+            _ => with_escaped_names(data).ok_or(EntryError::NoRequest(error)),
         }
     })
+}
+
+/// Decodes an entry of etcd before 3.7, which accepts any bytes as names and passwords.
+fn with_escaped_names(data: Bytes) -> Option<InternalRaftRequest> {
+    decode_raft_request(escape_raft_request(data).ok()?.into()).ok()
 }
 
 /// An announcement whose text need not be valid UTF-8.
@@ -129,8 +136,9 @@ fn as_in_json(bytes: &[u8]) -> String {
 fn announcement(request: V2Request) -> Result<InternalRaftRequest, EntryError> {
     let V2Request { id, method, path, value } = request;
     let header = Some(RequestHeader { id, ..RequestHeader::default() });
-    if method == "QGET" {
-        // The health check of etcd 3.4 reads the old store through the log. It changes nothing.
+    if method == "QGET" || method == "SYNC" {
+        // The health check of etcd 3.4 reads the old store through the log, and a leader lets its keys expire. Neither
+        // comes from a client, or changes anything here.
         return Ok(InternalRaftRequest { header, range: Some(RangeRequest::default()), ..Default::default() });
     }
     if method == "PUT" && path == "/0/version" {
@@ -220,14 +228,24 @@ mod tests {
     }
 
     #[test]
-    fn a_health_check_of_an_old_member_only_reads() {
-        let request = read_entry(v2_request("QGET", "", "")).unwrap();
-        assert!(request.range.is_some() && request.header.unwrap().id == 7);
+    fn the_health_check_and_the_expiry_of_v2_keys_only_read() {
+        for method in ["QGET", "SYNC"] {
+            let request = read_entry(v2_request(method, "", "")).unwrap();
+            assert!(request.range.is_some() && request.header.unwrap().id == 7);
+        }
+    }
+
+    #[test]
+    fn a_user_may_have_any_bytes_for_a_name() {
+        // The field 1102, `auth_user_get`, with a name in Latin-1.
+        let request = read_entry(Bytes::from_static(b"\xf2\x44\x04\x0a\x02j\xfc")).unwrap();
+        assert_eq!(request.auth_user_get.unwrap().name, "j\u{10fffc}");
+        assert_matches!(read_entry(Bytes::from_static(b"\xf2\x44\x01\x0a")), Err(EntryError::NoRequest(_)));
     }
 
     #[test]
     fn client_writes_to_the_v2_store_are_refused_with_their_path() {
-        for (method, path) in [("PUT", "/1/foo"), ("DELETE", "/1/foo"), ("SYNC", ""), ("PUT", "/0/members/x")] {
+        for (method, path) in [("PUT", "/1/foo"), ("DELETE", "/1/foo"), ("POST", "/1/foo"), ("PUT", "/0/members/x")] {
             let error = read_entry(v2_request(method, path, "")).unwrap_err();
             assert_matches!(error, EntryError::Store2 { .. }, "{error}");
         }

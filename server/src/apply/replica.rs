@@ -27,7 +27,7 @@ use crate::{
     lease::Lessor,
     maintenance::memory::MemoryLimit,
     membership::{
-        change::{self, MembershipChange},
+        change::{self, LearnerLimit, MembershipChange},
         history,
     },
     metrics::{ApplyMetrics, RequestKind},
@@ -56,8 +56,7 @@ pub struct Replica {
     pub metrics: ApplyMetrics,
     /// Entries are logged if applying them takes longer.
     pub warning_apply_duration: Duration,
-    /// The maximum number of learners in the cluster.
-    pub max_learners: usize,
+    pub learner_limit: LearnerLimit,
     /// The clock for the expiry of leases.
     pub clock: Clock,
     /// A received snapshot that waits to be installed.
@@ -156,7 +155,7 @@ impl StateMachine for Replica {
     }
 
     fn accepts(&self, change: &ConfChange) -> bool {
-        change::decide(self.machine.membership(), change, self.max_learners).is_ok()
+        change::decide(self.machine.membership(), change, &self.learner_limit).is_ok()
     }
 
     fn apply_conf_change(
@@ -168,7 +167,7 @@ impl StateMachine for Replica {
     ) -> Result<(), BoxError> {
         reach(Point::ApplyMembership);
         let began = self.clock.now();
-        let decided = change::decide(self.machine.membership(), change, self.max_learners);
+        let decided = change::decide(self.machine.membership(), change, &self.learner_limit);
         let outcome = match decided {
             Ok(MembershipChange::Nothing) => Ok(Outcome::Done),
             Ok(decided) if accepted => {

@@ -45,9 +45,17 @@ pub struct TooLong;
 
 /// Returns the hash in an entry. An entry of etcd before 3.5 has the password itself, and each member that applies it
 /// computes a different hash.
+///
+/// Such a password may have any length, because etcd 3.4.23 accepts it and uses its first 72 bytes.
 pub fn of_entry(password: &str, hashed: &str) -> Result<Bytes, UndecodableHash> {
     if !password.is_empty() && hashed.is_empty() {
-        return hash(password, ENTRY_COST).map(Bytes::from).map_err(|TooLong| UndecodableHash);
+        if check_length(password).is_err() {
+            tracing::warn!(
+                "accepted a password of more than 72 bytes from an etcd member; if that release has refused it, the \
+                 members now differ in their users, so compare `forebay ctl user list` on each"
+            );
+        }
+        return Ok(hash_truncated(password, ENTRY_COST).into());
     }
     let lines: String = hashed.chars().filter(|char| !matches!(char, '\r' | '\n')).collect();
     BASE64.decode(lines).map(Bytes::from).map_err(|_| UndecodableHash)
@@ -65,9 +73,13 @@ pub fn check_length(password: &str) -> Result<(), TooLong> {
 
 /// Hashes a password in the same format as Go.
 fn hash(password: &str, cost: u32) -> Result<String, TooLong> {
-    check_length(password)?;
+    check_length(password).map(|()| hash_truncated(password, cost))
+}
+
+/// Like [`hash`], but ignores the bytes beyond the maximum length.
+fn hash_truncated(password: &str, cost: u32) -> String {
     let parts = bcrypt::hash_with_result(password, cost).expect("the cost was checked and there is randomness");
-    Ok(parts.format_for_version(Version::TwoA))
+    parts.format_for_version(Version::TwoA)
 }
 
 /// Returns true if this is the user's password. For an unknown user, this takes the same time.
@@ -227,7 +239,9 @@ mod tests {
         assert_eq!(of_entry("", "YWJj\tZA=="), Err(UndecodableHash));
         let hashed = of_entry("secret", "").unwrap();
         assert!(bcrypt::verify("secret", str::from_utf8(&hashed).unwrap()).unwrap());
-        assert_eq!(of_entry(&"x".repeat(73), ""), Err(UndecodableHash));
+        let long = format!("x{}", "é".repeat(40));
+        let kept = User { password: of_entry(&long, "").unwrap(), ..User::default() };
+        assert!(verify(Some(&kept), &long, CHEAP));
     }
 
     #[tokio::test]

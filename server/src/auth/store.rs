@@ -12,6 +12,7 @@ use bytes::Bytes;
 use forebay_proto::{
     Error,
     authpb::{Permission, Role, User, UserAddOptions},
+    escape::unescape,
     etcdserverpb::{
         AuthRoleGrantPermissionRequest, AuthRoleRevokePermissionRequest, AuthUserAddRequest,
         AuthUserChangePasswordRequest, AuthUserGrantRoleRequest, AuthUserRevokeRoleRequest,
@@ -153,7 +154,7 @@ impl AuthStore {
             return Err(Error::InvalidAuthMgmt);
         }
         self.users.remove(name.as_bytes()).ok_or(Error::UserNotFound)?;
-        ops.push(BackendOp::Delete { bucket: schema::AUTH_USERS, key: name.into() });
+        ops.push(BackendOp::Delete { bucket: schema::AUTH_USERS, key: unescape(name.as_bytes()) });
         self.count(ops);
         Ok(())
     }
@@ -220,7 +221,7 @@ impl AuthStore {
             return Err(Error::InvalidAuthMgmt);
         }
         self.roles.remove(name.as_bytes()).ok_or(Error::RoleNotFound)?;
-        ops.push(BackendOp::Delete { bucket: schema::AUTH_ROLES, key: name.into() });
+        ops.push(BackendOp::Delete { bucket: schema::AUTH_ROLES, key: unescape(name.as_bytes()) });
         self.shared.invalidate(name.as_bytes());
         for user in self.users.values_mut() {
             if take_role(&mut user.record, name) {

@@ -8,9 +8,11 @@ use forebay_storage::{
     db::{self, Db},
     failpoint::{Point, reach},
     schema,
+    snap::received_db_name,
 };
 
 use super::{
+    disk_reserve::DiskReserve,
     load,
     ops::{self, BackendOp},
     state::{StateError, StoredState, must_have_all_buckets},
@@ -51,15 +53,24 @@ pub(crate) fn write_repairs(db: &Db, repairs: &[BackendOp], state: &StoredState)
     txn.commit()
 }
 
-/// Defragments the file if this frees at least `threshold` bytes.
+/// Defragments the file if this frees at least `threshold` bytes, and if the copy fits on the disk.
 fn defragment_if_it_frees(db: &Db, threshold: u64) -> db::Result<()> {
     let (size, in_use) = (db.size(), db.size_in_use());
     if size - in_use < threshold {
         tracing::info!(size, in_use, threshold, "Skipping defragmentation");
         return Ok(());
     }
-    db.defragment()?;
-    tracing::info!(before = size, after = db.size(), "defragmented the db file");
+    let reserve = DiskReserve::default();
+    let obstacle = reserve.copy_guard(db);
+    match db.defragment_while(&|| obstacle().is_none()) {
+        Ok(()) => tracing::info!(before = size, after = db.size(), "defragmented the db file"),
+        Err(error @ (db::Error::NoSpace { .. } | db::Error::GivenUp { .. })) => tracing::warn!(
+            %error,
+            "starting without the defragmentation of --bootstrap-defrag-threshold-megabytes, because the disk has no \
+             room for a copy of the db file"
+        ),
+        Err(error) => return Err(error),
+    }
     Ok(())
 }
 
@@ -87,8 +98,13 @@ pub(crate) fn install_received(
 ) -> Result<StoredState, StartError> {
     let (disk, snap) = (&**dir.disk(), dir.snap_dir());
     let state = if state.applied.index < snapshot_index {
-        let received = snap.join(peer::file_name(snapshot_index));
+        let received = snap.join(received_db_name(snapshot_index));
         if !disk.exists(&received) {
+            if !dir.had_db() {
+                // A restore would take the empty file for the member's data.
+                let _ = disk.remove(db.path());
+                return Err(StartError::MissingDb(db.path().to_owned()));
+            }
             let index = state.applied.index;
             let reason = format!("it is at entry {index}, but the log begins at {snapshot_index}");
             return Err(StartError::Damaged { path: db.path().to_owned(), reason });

@@ -209,12 +209,16 @@ async fn found(
     own: MemberRecord,
 ) -> Result<BootstrapPlan, BootstrapError> {
     let known = fetch_members(client, &members, own.id, None, config.bootstrap_timeout()).await;
-    for member in known.map(|(_, members)| members).unwrap_or_default() {
-        if member.id == own.id && !member.client_urls.is_empty() {
-            return Err(BootstrapError::AlreadyBootstrapped(id_text(own.id)));
+    let known = known.map(|(_, members)| members).unwrap_or_default();
+    // With another token, the operator wants to replace the running cluster.
+    let has_same_token = known.iter().any(|member| members.iter().any(|listed| listed.id == member.id));
+    for member in known {
+        let has_own_urls = async || peer_urls::are_same(&member.peer_urls, &own.peer_urls).await;
+        if !member.client_urls.is_empty() && (member.id == own.id || has_same_token && has_own_urls().await) {
+            return Err(BootstrapError::AlreadyBootstrapped(id_text(member.id)));
         }
         // Only `member add` leaves a member without a name.
-        if member.name.is_empty() && peer_urls::are_same(&member.peer_urls, &own.peer_urls).await {
+        if member.name.is_empty() && has_own_urls().await {
             return Err(BootstrapError::AlreadyAdded(id_text(member.id)));
         }
     }

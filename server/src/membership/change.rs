@@ -50,16 +50,28 @@ struct ChangeContext {
     client_urls: Option<Vec<String>>,
     #[serde(rename = "isPromote")]
     is_promote: bool,
+    /// The `--max-learners` of the member that has proposed a learner. etcd neither writes nor reads this field.
+    #[serde(rename = "maxLearners")]
+    max_learners: Option<usize>,
+}
+
+/// The limit for the number of learners, as one member knows it.
+#[derive(Debug, Default)]
+pub struct LearnerLimit {
+    /// The member's own `--max-learners`. It applies to entries that do not carry a limit.
+    pub max: usize,
+    /// Members that are known to have been added, so the limit was high enough at that time.
+    pub added: Vec<u64>,
 }
 
 /// Decides a membership change.
 ///
 /// All members must reach the same decision. It depends only on the membership after the earlier entries of the log,
-/// and on `max_learners`, which must be equal on all members.
+/// and for entries of etcd on `--max-learners`, which must be equal on all members.
 ///
 /// # Panics
 /// Panics if the context contradicts the change. A working member never proposes such an entry.
-pub fn decide(membership: &Membership, change: &ConfChange, max_learners: usize) -> Result<MembershipChange, Error> {
+pub fn decide(membership: &Membership, change: &ConfChange, limit: &LearnerLimit) -> Result<MembershipChange, Error> {
     let id = change.node_id();
     if id == 0 && change.r#type() != ConfChangeType::ConfChangeRemoveNode {
         return Ok(MembershipChange::Nothing);
@@ -96,8 +108,8 @@ pub fn decide(membership: &Membership, change: &ConfChange, max_learners: usize)
                 return Err(Error::PeerUrlExist);
             }
             let learners = membership.members.iter().filter(|member| member.is_learner).count();
-            if context.is_learner && change_type == ConfChangeType::ConfChangeAddLearnerNode && learners >= max_learners
-            {
+            let has_room = learners < context.max_learners.unwrap_or(limit.max) || limit.added.contains(&id);
+            if context.is_learner && change_type == ConfChangeType::ConfChangeAddLearnerNode && !has_room {
                 return Err(Error::TooManyLearners);
             }
             Ok(MembershipChange::Put(MemberRecord {
@@ -138,7 +150,7 @@ mod tests {
     }
 
     fn decided(change: &ConfChange) -> Result<MembershipChange, Error> {
-        decide(&membership(), change, 1)
+        decide(&membership(), change, &LearnerLimit { max: 1, added: Vec::new() })
     }
 
     #[test]
@@ -149,7 +161,18 @@ mod tests {
             r#"{"id":3,"peerURLs":["http://c:1"],"isLearner":true}"#,
         );
         assert_eq!(decided(&add), Err(Error::TooManyLearners));
-        assert_matches!(decide(&membership(), &add, 2), Ok(MembershipChange::Put(member)) if member.is_learner);
+        for limit in [LearnerLimit { max: 2, added: Vec::new() }, LearnerLimit { max: 1, added: vec![3] }] {
+            assert_matches!(decide(&membership(), &add, &limit), Ok(MembershipChange::Put(member)) if member.is_learner);
+        }
+    }
+
+    #[test]
+    fn the_limit_in_an_entry_counts_instead_of_the_flag() {
+        for (in_entry, max, is_added) in [(2, 1, true), (1, 2, false)] {
+            let context = format!(r#"{{"id":3,"peerURLs":["http://c:1"],"isLearner":true,"maxLearners":{in_entry}}}"#);
+            let add = change(ConfChangeType::ConfChangeAddLearnerNode, 3, &context);
+            assert_eq!(decide(&membership(), &add, &LearnerLimit { max, added: Vec::new() }).is_ok(), is_added);
+        }
     }
 
     #[test]

@@ -27,7 +27,7 @@ use forebay_storage::{
 };
 use prost::Message as _;
 
-use super::change;
+use super::change::{self, LearnerLimit};
 use crate::{
     apply::read_entry,
     backend::{BackendOp, state::StoredState},
@@ -57,17 +57,15 @@ pub(crate) fn members(
         Some(snapshot) => members_in_snapshot(snapshot)?,
         None => Membership::default(),
     };
+    let added = stored.members.iter().map(|member| member.id).chain(stored.removed.iter().copied()).collect();
+    let limit = LearnerLimit { max: max_learners, added };
     for entry in entries.iter().take_while(|entry| entry.index() <= applied) {
         let data = entry.data.clone().unwrap_or_default();
         match entry.r#type() {
             EntryType::EntryConfChange => {
                 let change = ConfChange::decode(data).ok()?;
-                // The limit may have been higher then. The db file shows if the member was added.
-                let id = change.node_id();
-                let was_added = stored.members.iter().any(|member| member.id == id) || stored.removed.contains(&id);
-                let max_learners = if was_added { usize::MAX } else { max_learners };
                 // A change that was refused when it was first applied is refused here, too.
-                if let Ok(change) = change::decide(&from_log, &change, max_learners) {
+                if let Ok(change) = change::decide(&from_log, &change, &limit) {
                     change.apply(&mut from_log);
                 }
             }
@@ -271,7 +269,7 @@ mod tests {
         repair(&mut state, &from_log);
         assert_eq!(state.membership, from_log);
         let removal = ConfChange::decode(change(9, ConfChangeType::ConfChangeRemoveNode, 2, "").data.unwrap()).unwrap();
-        assert!(change::decide(&state.membership, &removal, 1).is_ok());
+        assert!(change::decide(&state.membership, &removal, &LearnerLimit::default()).is_ok());
     }
 
     #[test]

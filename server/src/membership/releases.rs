@@ -32,7 +32,7 @@ const fn release(minor: u64, patch: u64) -> Version {
 }
 
 /// All known faults, the worst first. Those of 3.7.1 and later are left out, because our members report that release.
-const FAULTS: [KnownFault; 19] = [
+const FAULTS: [KnownFault; 20] = [
     KnownFault { what: "can diverge from the other members after a crash", fixed_in: &[(5, 3)] },
     KnownFault { what: "uses stale permissions after a snapshot from its leader", fixed_in: &[(4, 22), (5, 6)] },
     KnownFault { what: "can lose revisions if it crashes during a defragmentation", fixed_in: &[(5, 6)] },
@@ -63,8 +63,12 @@ const FAULTS: [KnownFault; 19] = [
         fixed_in: &[(4, 25), (5, 9)],
     },
     KnownFault {
-        what: "does not check all permissions in nested transactions",
+        what: "does not check all permissions in transactions, and so applies writes that newer members refuse",
         fixed_in: &[(4, 44), (5, 30), (6, 11)],
+    },
+    KnownFault {
+        what: "keeps a lease that newer members revoke, if root's JWT is older than the last change of users or roles",
+        fixed_in: &[(4, NEVER), (5, 10)],
     },
     KnownFault { what: "lists promoted learners as learners", fixed_in: &[(5, 20)] },
     KnownFault { what: "lists members of the cluster that its backup was taken from", fixed_in: &[(5, 26)] },

@@ -1,6 +1,9 @@
 //! Requests for membership changes: checks them before they are proposed.
 
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::{
+    fmt::Display,
+    time::{Duration, Instant, SystemTime, UNIX_EPOCH},
+};
 
 use forebay_edge::Body;
 use forebay_proto::{
@@ -42,11 +45,15 @@ impl Member {
         let id = identity::member_id(&peer_urls, &now.to_string());
         let member = MemberRecord { id, peer_urls, is_learner, ..MemberRecord::default() };
         self.wait_for_quorum(|| self.may_add(is_learner), deadline).await?;
-        let kind = match is_learner {
-            true => ConfChangeType::ConfChangeAddLearnerNode,
-            false => ConfChangeType::ConfChangeAddNode,
+        let (kind, context) = if is_learner {
+            self.may_add_learner(&member)?;
+            // A member that replays the entry later may have another limit.
+            let context = member_json_with(&member, "maxLearners", self.config().max_learners);
+            (ConfChangeType::ConfChangeAddLearnerNode, context)
+        } else {
+            (ConfChangeType::ConfChangeAddNode, member_json(&member))
         };
-        self.configure(kind, id, Some(member_json(&member)), deadline).await?;
+        self.configure(kind, id, Some(context), deadline).await?;
         Ok(member)
     }
 
@@ -106,8 +113,7 @@ impl Member {
         let answer = loop {
             if let Some(progress) = self.progress().await? {
                 self.wait_for_quorum(|| self.may_promote(id, &progress), deadline).await?;
-                let member = member_json(&MemberRecord { id, ..MemberRecord::default() });
-                let context = format!("{},\"isPromote\":true}}", member.trim_end_matches('}'));
+                let context = member_json_with(&MemberRecord { id, ..MemberRecord::default() }, "isPromote", true);
                 self.configure(ConfChangeType::ConfChangeAddNode, id, Some(context), deadline).await?;
                 self.metrics().learners_promoted.inc();
                 return Ok(());
@@ -116,6 +122,12 @@ impl Member {
             if let Some(answer) = self.ask_leader(&path, Vec::new(), token, deadline).await? {
                 match answer.status {
                     StatusCode::OK | StatusCode::NOT_FOUND | StatusCode::PRECONDITION_FAILED => break answer,
+                    StatusCode::INTERNAL_SERVER_ERROR if token.is_none() && self.auth().is_enabled() => {
+                        return Err(Status::failed_precondition(
+                            "forebay: a client certificate cannot be passed on to the leader; send the promotion to the \
+                             leader, or log in with --user",
+                        ));
+                    }
                     _ => tokio::time::sleep(FORWARD_PAUSE).await,
                 }
             }
@@ -239,8 +251,23 @@ impl Member {
         Ok(())
     }
 
+    /// Keeps a learner beyond the limit out of the log. An etcd with a higher limit would add it when it joins.
+    fn may_add_learner(&self, learner: &MemberRecord) -> Result<(), Error> {
+        let members = &self.0.cluster.current().members;
+        if members.iter().flat_map(|member| &member.peer_urls).any(|url| learner.peer_urls.contains(url)) {
+            // Apply refuses it whatever the limit is, with the error that etcd has for this case.
+            return Ok(());
+        }
+        let learners = members.iter().filter(|member| member.is_learner).count();
+        if learners < self.config().max_learners { Ok(()) } else { Err(Error::TooManyLearners) }
+    }
+
     fn may_remove(&self, id: u64) -> Result<(), Status> {
         let cluster_state = self.0.cluster.current();
+        // Raft cannot apply the removal of the last voter, so it would stop the member at every start.
+        if cluster_state.members.iter().all(|member| member.id == id || member.is_learner) {
+            return Err(not_enough_started());
+        }
         let is_learner = cluster_state.members.iter().any(|member| member.id == id && member.is_learner);
         if !self.config().strict_reconfig_check || is_learner {
             return Ok(());
@@ -265,12 +292,15 @@ impl Member {
         let matched = |id| progress.iter().find(|(member, _)| *member == id).map(|(_, matched)| *matched);
         let learner = matched(id).ok_or(Error::MemberNotFound)?;
         let leader = matched(self.id()).unwrap_or(0);
-        if u128::from(learner) * 100 < u128::from(leader) * u128::from(READY_PERCENT) {
+        let cluster_state = self.0.cluster.current();
+        let is_learner = cluster_state.members.iter().any(|member| member.id == id && member.is_learner);
+        // A learner that has stopped still counts as in sync. With its vote, the cluster could lose its quorum.
+        let is_down = self.config().strict_reconfig_check && is_learner && self.0.peers.active_since(id).is_none();
+        if is_down || u128::from(learner) * 100 < u128::from(leader) * u128::from(READY_PERCENT) {
             return Err(Error::LearnerNotReady.into());
         }
-        let cluster_state = self.0.cluster.current();
         let voters: Vec<_> = cluster_state.members.iter().filter(|member| !member.is_learner).collect();
-        // Count the learner as started: it must be running, because it is in sync.
+        // The learner counts as started.
         let started = 1 + voters.iter().filter(|voter| has_started(voter)).count();
         if self.config().strict_reconfig_check && started < quorum(voters.len() + 1) {
             return Err(not_enough_started());
@@ -287,6 +317,11 @@ impl Member {
         };
         members.iter().filter(is_healthy).count()
     }
+}
+
+/// The JSON of a member with one more field.
+fn member_json_with(member: &MemberRecord, field: &str, value: impl Display) -> String {
+    format!("{},\"{field}\":{value}}}", member_json(member).trim_end_matches('}'))
 }
 
 /// etcd's server sends this text with the code UNKNOWN.

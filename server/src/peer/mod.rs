@@ -44,7 +44,7 @@ pub(crate) use self::{
     identity::{PeerIdentity, id_text},
     metrics::PeerMetrics,
     peers::Peers,
-    receive::{PreparedSnapshot, SnapshotReceiver, file_name, remove_received},
+    receive::{PreparedSnapshot, SnapshotReceiver, remove_received},
     service::PeerService,
     url::PeerUrl,
 };

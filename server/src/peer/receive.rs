@@ -21,6 +21,7 @@ use forebay_storage::{
     data_dir::LockedDataDir,
     db::{Db, Leaf, Replacement},
     schema,
+    snap::received_db_name,
 };
 use http::StatusCode;
 use parking_lot::Mutex;
@@ -188,8 +189,8 @@ impl SnapshotReceiver {
         mut bytes: BodyReader<B>,
     ) -> Result<TemporaryFile, SaveError> {
         let dir = self.backend.db().path().parent().unwrap_or(Path::new(".")).to_owned();
-        let path = dir.join(file_name(index));
-        let temporary = TemporaryFile(dir.join(format!("tmp.{}", file_name(index))));
+        let path = dir.join(received_db_name(index));
+        let temporary = TemporaryFile(dir.join(format!("tmp.{}", received_db_name(index))));
         // Create the file before the writing task starts. Then `temporary` removes it even if this call is cancelled.
         let mut options = tokio::fs::File::options();
         let file =
@@ -274,11 +275,6 @@ impl Drop for TemporaryFile {
     fn drop(&mut self) {
         let _ = fs::remove_file(&self.0);
     }
-}
-
-/// The name of a received db. It is the same as in etcd. After a crash, a member finds the file by this name.
-pub(crate) fn file_name(index: u64) -> String {
-    format!("{index:016x}.snap.db")
 }
 
 /// Removes received dbs from before the last restart, including incomplete ones.

@@ -9,9 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use forebay_proto::raftpb::{
-    ConfChange, ConfChangeType, Entry, EntryType, HardState, Message, MessageType, Snapshot, SnapshotMetadata,
-};
+use forebay_proto::raftpb::{ConfChange, ConfChangeType, Entry, EntryType, HardState, Message, MessageType, Snapshot};
 use forebay_storage::{
     disk::BackgroundWork,
     failpoint::{Point, reach},
@@ -89,15 +87,20 @@ pub(crate) struct Driver<S, T> {
     pub(super) snapshots_done: Vec<oneshot::Sender<SnapshotOutcome>>,
 }
 
-/// The progress of making a snapshot. The thread waits for neither step.
+/// The progress of making a snapshot. The thread waits for no step.
 pub(super) enum SnapshotWork {
     None,
     /// Waits until the db file has everything up to the snapshot's index.
     Flushing(Snapshot),
     /// Waits until the snapshot file is written.
     Saving {
-        metadata: SnapshotMetadata,
+        snapshot: Snapshot,
         file: BackgroundWork<Result<Duration, SnapError>>,
+    },
+    /// Waits until the next attempt, because the disk had no room for the file.
+    Postponed {
+        snapshot: Snapshot,
+        until: Instant,
     },
 }
 

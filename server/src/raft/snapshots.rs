@@ -22,6 +22,8 @@ use super::{
 /// How often the driver checks whether a snapshot's file is saved. Its record in the log must follow at once: Gardener
 /// replaces a data directory whose newest snapshot has none.
 pub(super) const SNAPSHOT_POLL: Duration = Duration::from_millis(1);
+/// The pause after a snapshot's file did not fit on the disk.
+const FULL_DISK_PAUSE: Duration = Duration::from_secs(5);
 
 impl<S: StateMachine, T: Transport> Driver<S, T> {
     /// Does the next step of making a snapshot, without waiting.
@@ -54,16 +56,31 @@ impl<S: StateMachine, T: Transport> Driver<S, T> {
                     reach(Point::RaftSnapshotDurable);
                     let file = self
                         .snapshots
-                        .begin_save(snapshot, self.config.snapshots_max)
+                        .begin_save(snapshot.clone(), self.config.snapshots_max)
                         .map_err(|error| RaftError::Library(format!("cannot start a thread: {error}")))?;
-                    SnapshotWork::Saving { metadata, file }
+                    SnapshotWork::Saving { snapshot, file }
                 };
             }
-            SnapshotWork::Saving { metadata, file } if !file.is_finished() => {
-                self.snapshot = SnapshotWork::Saving { metadata, file };
+            SnapshotWork::Postponed { snapshot, until } => {
+                self.snapshot = match self.clock.now() < until {
+                    true => SnapshotWork::Postponed { snapshot, until },
+                    false => SnapshotWork::Flushing(snapshot),
+                };
             }
-            SnapshotWork::Saving { metadata, file } => {
-                let took = file.join().map_err(|panic| RaftError::Panicked(panic_text(&*panic)))??;
+            SnapshotWork::Saving { snapshot, file } if !file.is_finished() => {
+                self.snapshot = SnapshotWork::Saving { snapshot, file };
+            }
+            SnapshotWork::Saving { snapshot, file } => {
+                let took = match file.join().map_err(|panic| RaftError::Panicked(panic_text(&*panic)))? {
+                    // The log and the db file may still have room, and the log keeps all entries meanwhile.
+                    Err(error) if error.is_disk_full() => {
+                        tracing::warn!(%error, "postponed a snapshot; free some space on the disk");
+                        self.snapshot = SnapshotWork::Postponed { snapshot, until: self.clock.now() + FULL_DISK_PAUSE };
+                        return Ok(());
+                    }
+                    saved => saved?,
+                };
+                let metadata = snapshot.metadata.unwrap_or_default();
                 self.metrics.snapshot_save_seconds.observe(took.as_secs_f64());
                 // The leader has sent a newer snapshot meanwhile. etcd 3.7 opens a log at its last snapshot record.
                 if metadata.index() < self.snapshot_index {
@@ -88,6 +105,7 @@ impl<S: StateMachine, T: Transport> Driver<S, T> {
             SnapshotWork::None => driver.snapshot_index < needed_at,
             SnapshotWork::Flushing(_) => needed_at > 0,
             SnapshotWork::Saving { .. } => true,
+            SnapshotWork::Postponed { .. } => false,
         };
         while is_unfinished(self) && Instant::now() < until {
             thread::sleep(SNAPSHOT_POLL);

@@ -8,6 +8,7 @@ use forebay_edge::{
     trace,
 };
 use forebay_keyspace::{
+    Snapshot,
     check::{self, RangeStreamError},
     cold::{ReadError, ValueError},
     eval::{self, RangeChunk, RangeChunks, RangeResult, Response as _, TxnResult},
@@ -241,7 +242,7 @@ pub(super) async fn put(member: &Member, request: Request) -> Result<Response, S
     let caller = member.caller(&parts, deadline).await?;
     if put.ignore_value {
         let op = RequestOp { request: Some(request_op::Request::RequestPut(put.clone())) };
-        read_values_first(member, &caller, &TxnRequest { success: vec![op], ..Default::default() }).await?;
+        prepare_stored_values(member, &caller, &TxnRequest { success: vec![op], ..Default::default() }).await?;
     }
     let request = InternalRaftRequest { put: Some(put), ..Default::default() };
     let Outcome::Put(result) = member.propose(&caller, request, deadline).await? else {
@@ -282,7 +283,7 @@ pub(super) async fn txn(member: &Member, request: Request) -> Result<Response, S
     }
     let caller = member.caller(&parts, deadline).await?;
     delete_room::check(member, &caller, txn_operations(&txn).filter_map(as_delete), deadline).await?;
-    read_values_first(member, &caller, &txn).await?;
+    prepare_stored_values(member, &caller, &txn).await?;
     let is_wrapped = member.has_older_members() && release_differences::may_diverge(&txn);
     let txn = if is_wrapped { release_differences::wrap(txn) } else { txn };
     let request = InternalRaftRequest { txn: Some(txn), ..Default::default() };
@@ -302,15 +303,36 @@ fn as_delete(request: &request_op::Request) -> Option<&DeleteRangeRequest> {
     }
 }
 
-/// Reads the cold values on which a write depends, before it is proposed.
+/// Prepares a write that depends on stored values, before it is proposed.
+async fn prepare_stored_values(member: &Member, caller: &Caller, txn: &TxnRequest) -> Result<(), Status> {
+    let is_allowed = || member.auth().authorize(caller, |rights| rights.txn(txn, &member.0.lessor)).is_ok();
+    if !(eval::depends_on_values(txn) && is_allowed()) {
+        return Ok(());
+    }
+    match member.reader().view().evaluate(|snapshot| Ok(kept_bytes(snapshot, txn)))? {
+        0 => {}
+        bytes => member.check_disk_space(bytes).await?,
+    }
+    if member.reader().has_cold_values() { read_cold_values(member, txn).await } else { Ok(()) }
+}
+
+/// The size of the objects that puts with `ignore_value` store once more, in the larger branch.
+fn kept_bytes(snapshot: &Snapshot<'_>, txn: &TxnRequest) -> u64 {
+    let of_operation = |op: &RequestOp| match &op.request {
+        Some(request_op::Request::RequestPut(put)) if put.ignore_value => {
+            snapshot.get(&put.key, snapshot.revision()).map_or(0, |version| version.size())
+        }
+        Some(request_op::Request::RequestTxn(nested)) => kept_bytes(snapshot, nested),
+        _ => 0,
+    };
+    u64::max(txn.success.iter().map(of_operation).sum(), txn.failure.iter().map(of_operation).sum())
+}
+
+/// Reads the cold values on which a write depends.
 ///
 /// Apply reads them again, but then from the page cache, so other writes do not wait for the disk. And a value that
 /// this member cannot read fails only the request; in apply, it stops the member.
-async fn read_values_first(member: &Member, caller: &Caller, txn: &TxnRequest) -> Result<(), Status> {
-    let is_allowed = || member.auth().authorize(caller, |rights| rights.txn(txn, &member.0.lessor)).is_ok();
-    if !(member.reader().has_cold_values() && eval::depends_on_values(txn) && is_allowed()) {
-        return Ok(());
-    }
+async fn read_cold_values(member: &Member, txn: &TxnRequest) -> Result<(), Status> {
     let (reader, owned) = (member.reader().clone(), txn.clone());
     let dry_run = move || reader.evaluate_loading(|snapshot| eval::dry_run(snapshot, &owned));
     match off_thread(member, txn, None, dry_run).await? {

@@ -26,6 +26,7 @@ use forebay_storage::{
     data_dir::LockedDataDir,
     db,
     disk::{Disk, sim::SimDisk},
+    snap::received_db_name,
     snap::{MemberRecord, Membership},
     wal::EntryDataLimit,
 };
@@ -47,9 +48,9 @@ use crate::{
         compactor::{Compaction, Compactor},
         memory::MemoryLimit,
     },
-    membership::{cluster::ClusterView, history},
+    membership::{change::LearnerLimit, cluster::ClusterView, history},
     metrics::Metrics,
-    peer::{PreparedSnapshot, file_name},
+    peer::PreparedSnapshot,
     propose::waiters::{RequestIds, Waiters},
     quotas::{self, Quotas},
     raft::{
@@ -246,7 +247,7 @@ impl Machine {
         };
         let replica = Replica {
             machine: ReplicatedState::new(restored, cluster.clone(), compactor, metrics.apply.clone(), quotas.clone()),
-            max_learners: config.max_learners,
+            learner_limit: LearnerLimit { max: config.max_learners, added: Vec::new() },
             clock: clock.clone(),
             prepared: prepared.clone(),
             backend: backend.clone(),
@@ -299,8 +300,8 @@ impl Machine {
         let Some(running) = &self.running else { return Ok(false) };
         let metadata = message.snapshot.as_ref().and_then(|snapshot| snapshot.metadata.clone()).unwrap_or_default();
         let dir = Path::new("/data/member/snap");
-        let path = dir.join(file_name(metadata.index()));
-        let temporary = dir.join(format!("tmp.{}", file_name(metadata.index())));
+        let path = dir.join(received_db_name(metadata.index()));
+        let temporary = dir.join(format!("tmp.{}", received_db_name(metadata.index())));
         let write = || {
             let file = self.disk.create(&temporary)?;
             file.write_at(content, 0)?;

@@ -41,6 +41,9 @@ pub enum StartError {
         /// The damage that was found.
         reason: String,
     },
+    /// The db file does not exist, and the log no longer has the entries to rebuild it.
+    #[error("the db file {0} is missing; if it was moved, move it back. Otherwise, {hint}", hint = repair_hint())]
+    MissingDb(PathBuf),
     /// A newer release wrote the db file.
     #[error(
         "the db file {path} was written by a newer release: {reason}; start that release, run `etcdctl downgrade \
@@ -126,6 +129,14 @@ pub enum StartError {
         log: PathBuf,
         /// The db file.
         db: PathBuf,
+    },
+    /// `--wal-dir` has no log, but the data directory has one.
+    #[error("--wal-dir {log} has no log, but {unused} has one; move its files there, or leave the flag out")]
+    LogInDataDir {
+        /// The configured directory of the log.
+        log: PathBuf,
+        /// The default directory of the log.
+        unused: PathBuf,
     },
     /// The member would become an empty cluster with the ID of one whose other members have the data.
     #[error(

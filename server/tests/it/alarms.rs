@@ -11,8 +11,8 @@ use forebay_proto::{
 use crate::{
     disk::TestDisk,
     support::{
-        Node, alarm, all, bytes, compaction, delete, error, eventually, get, grant, leased, nested, op, put, refusal,
-        watching_all, zero,
+        Node, alarm, all, bytes, compaction, delete, error, eventually, get, grant, leased, nested, new_dir, op, put,
+        refusal, watching_all, zero,
     },
 };
 
@@ -296,4 +296,38 @@ async fn a_nearly_full_disk_raises_the_alarm_and_space_can_still_be_freed() {
     node.defragment(DefragmentRequest {}).await.unwrap();
     disarm(&node, AlarmType::Nospace).await;
     node.put(put("b", "2")).await.expect("writes resume at once");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn values_that_ignore_value_stores_again_count_against_the_disk() {
+    let disk = Arc::new(TestDisk::default());
+    let node = Node::on_disk(disk.clone()).await;
+    for key in 0..20 {
+        node.put(put(&key.to_string(), &"v".repeat(1 << 20))).await.unwrap();
+    }
+    node.defragment(DefragmentRequest {}).await.unwrap();
+    disk.is_tight.store(true, Ordering::Relaxed);
+    eventually("the disk is measured", async || node.metric("forebay_server_disk_pressure") == 1.0).await;
+    let again = |key: u32| PutRequest { ignore_value: true, ..put(&key.to_string(), "") };
+    node.put(again(0)).await.unwrap();
+    let of_all = all((0..20).map(|key| op(Op::RequestPut(again(key)))).collect());
+    assert_eq!(refusal(node.txn(nested(2, of_all)).await), error(Error::NoSpace));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_snapshot_that_does_not_fit_on_the_disk_is_saved_later() {
+    let (disk, dir) = (Arc::new(TestDisk::default()), Arc::new(new_dir()));
+    let node = Node::try_on_disk(dir, disk.clone(), |config| config.snapshot_count = 20).await.unwrap();
+    let has_snapshot = || {
+        let mut files = node.path().join("member/snap").read_dir().unwrap();
+        files.any(|file| file.unwrap().path().extension().is_some_and(|extension| extension == "snap"))
+    };
+    disk.is_full.store(true, Ordering::Relaxed);
+    for n in 0..100 {
+        node.put(put("a", &n.to_string())).await.unwrap();
+        tokio::time::sleep(std::time::Duration::from_millis(5)).await;
+    }
+    assert!(!has_snapshot());
+    disk.is_full.store(false, Ordering::Relaxed);
+    eventually("the snapshot is saved", async || has_snapshot()).await;
 }

@@ -14,6 +14,8 @@ pub struct TestDisk {
     pub is_short: AtomicBool,
     /// Set if 10 MiB are free beside the reserve.
     pub is_tight: AtomicBool,
+    /// Set if new files fail for lack of space.
+    pub is_full: AtomicBool,
     /// No file is created while this is locked.
     pub creating: tokio::sync::Mutex<()>,
     /// Set while a thread waits for `creating`.
@@ -30,6 +32,9 @@ impl Disk for TestDisk {
             self.is_blocked.store(true, Ordering::Relaxed);
             drop(self.creating.blocking_lock());
             self.is_blocked.store(false, Ordering::Relaxed);
+        }
+        if self.is_full.load(Ordering::Relaxed) {
+            return Err(io::ErrorKind::StorageFull.into());
         }
         OsDisk.create(path)
     }

@@ -74,6 +74,109 @@ async fn a_learner_joins_serves_limited_requests_and_is_promoted_through_a_follo
     cluster.agree().await;
 }
 
+/// Adds a learner to the cluster's members and to its list. Returns its ID.
+async fn add_learner(cluster: &mut Cluster, url: &str) -> Result<u64, tonic::Status> {
+    let add = MemberAddRequest { peer_ur_ls: vec![url.to_owned()], is_learner: true };
+    let added: MemberAddResponse = cluster.nodes[0].call("/etcdserverpb.Cluster/MemberAdd", &add).await?;
+    cluster.list.push((format!("m{}", cluster.list.len()), add.peer_ur_ls));
+    Ok(added.member.unwrap().id)
+}
+
+/// Starts the member that was added last.
+async fn join(cluster: &Cluster, listener: TcpListener, max_learners: usize) -> Node {
+    let (name, urls) = cluster.list.last().unwrap();
+    let change = |config: &mut Config| {
+        configure(config, name, &urls[0], &cluster.list);
+        (config.initial_state, config.max_learners) = (InitialState::Existing, max_learners);
+    };
+    Node::in_cluster(listener, change).await
+}
+
+/// The IDs of the members that a member lists.
+async fn listed_by(node: &Node) -> Vec<u64> {
+    let list = MemberListRequest { linearizable: false };
+    let listed: MemberListResponse = node.call("/etcdserverpb.Cluster/MemberList", &list).await.unwrap();
+    listed.members.iter().map(|member| member.id).collect()
+}
+
+async fn promote(node: &Node, id: u64) -> Result<MemberPromoteResponse, tonic::Status> {
+    node.call("/etcdserverpb.Cluster/MemberPromote", &MemberPromoteRequest { id }).await
+}
+
+async fn remove(node: &Node, id: u64) -> Result<MemberRemoveResponse, tonic::Status> {
+    node.call("/etcdserverpb.Cluster/MemberRemove", &MemberRemoveRequest { id }).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_member_with_another_limit_of_learners_replays_the_log_to_the_same_members() {
+    for (limit, own_limit) in [(1, 2), (2, 1)] {
+        let mut cluster = Cluster::start(1, |config| config.max_learners = limit).await;
+        let (first, own) = (add_learner(&mut cluster, "http://127.0.0.1:1").await.unwrap(), port());
+        let mut added = add_learner(&mut cluster, &own.url).await;
+        remove(&cluster.nodes[0], first).await.unwrap();
+        cluster.list.remove(1);
+        if added.is_err() {
+            // The ID depends on the time in seconds, and must differ from the refused one.
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            added = add_learner(&mut cluster, &own.url).await;
+        }
+        let learner = join(&cluster, own.listener, own_limit).await;
+        assert_eq!(learner.member.id(), added.unwrap());
+        eventually("it is promoted", async || promote(&cluster.nodes[0], learner.member.id()).await.is_ok()).await;
+        eventually("it knows that", async || learner.put(put("k", "v")).await.is_ok()).await;
+        assert_eq!(listed_by(&learner).await, listed_by(&cluster.nodes[0]).await, "with a limit of {limit}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stopped_learner_is_neither_promoted_nor_replaced_by_a_new_cluster() {
+    let (mut cluster, own) = (Cluster::start(1, |config| config.strict_reconfig_check = true).await, port());
+    let id = add_learner(&mut cluster, &own.url).await.unwrap();
+    let learner = join(&cluster, own.listener, 1).await;
+    let voter = &cluster.nodes[0];
+    for n in 0..50 {
+        voter.put(put("k", &n.to_string())).await.unwrap();
+    }
+    eventually("the learner is in sync", async || {
+        learner
+            .range(RangeRequest { serializable: true, ..get("k") })
+            .await
+            .unwrap()
+            .kvs
+            .iter()
+            .any(|kv| kv.value == "49")
+    })
+    .await;
+    let config = learner.stopped().await.config;
+    eventually("its streams are closed", async || voter.metric("etcd_network_active_peers") == 0.0).await;
+    assert_eq!(refusal(promote(voter, id).await), error(Error::LearnerNotReady));
+
+    let wiped = new_dir();
+    let error = start_error(Config { data_dir: wiped.path().into(), initial_state: InitialState::New, ..config }).await;
+    assert!(error.contains(&format!("member {id:x} has already been bootstrapped")), "{error}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_last_voter_is_not_removed_even_without_the_strict_check() {
+    let node = Node::with(|config| config.strict_reconfig_check = false).await;
+    assert_eq!(refusal(remove(&node, node.member.id()).await).1, Error::MemberNotEnoughStarted.message());
+    node.put(put("a", "1")).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_follower_says_that_it_cannot_pass_on_a_certificate_for_a_promotion() {
+    let mut cluster = Cluster::start(2, |config| config.client_cert_auth = true).await;
+    let id = add_learner(&mut cluster, "http://127.0.0.1:1").await.unwrap();
+    let follower = &cluster.nodes[1 - cluster.leader().await];
+    set_up_auth(follower).await;
+    let root = forebay_edge::tls::TlsPeer { common_name: Some("root".into()) };
+    let mut call = follower.open_over(Some(root), "/etcdserverpb.Cluster/MemberPromote", HeaderMap::new()).await;
+    call.send(&MemberPromoteRequest { id });
+    call.half_close();
+    let (_, text) = refusal(call.next::<MemberPromoteResponse>().await);
+    assert!(text.contains("send the promotion to the leader"), "{text}");
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn only_an_admin_can_promote_a_learner_through_a_follower() {
     let cluster = Cluster::start(2, |_| {}).await;

@@ -499,6 +499,48 @@ async fn a_member_does_not_use_an_old_log_if_its_data_directory_has_a_newer_one(
 }
 
 #[tokio::test]
+async fn a_member_with_an_empty_wal_dir_names_the_log_in_its_data_directory() {
+    let dir = Arc::new(new_dir());
+    Node::try_on_disk(dir.clone(), Arc::new(OsDisk), |_| {}).await.unwrap().member.stop().await;
+    let started =
+        Node::try_on_disk(dir.clone(), Arc::new(OsDisk), |config| config.wal_dir = Some(dir.path().join("log")));
+    let error = started.await.err().expect("the log is missing").to_string();
+    assert!(error.contains("member/wal has one") && !error.contains("--force-new-cluster"), "{error}");
+}
+
+#[tokio::test]
+async fn a_missing_db_file_is_reported_and_not_replaced_by_an_empty_one() {
+    let dir = Arc::new(new_dir());
+    let start = async || Node::try_on_disk(dir.clone(), Arc::new(OsDisk), |config| config.snapshot_count = 1).await;
+    let node = start().await.unwrap();
+    let saved = async || node.metric("etcd_debugging_snap_save_total_duration_seconds") > 0.0;
+    eventually("a snapshot is saved", saved).await;
+    node.member.stop().await;
+    let db = dir.path().join("member/snap/db");
+    std::fs::remove_file(&db).unwrap();
+    let error = start().await.err().expect("the file is missing").to_string();
+    assert!(error.contains("member/snap/db is missing") && !db.exists(), "{error}");
+}
+
+#[tokio::test]
+async fn a_member_starts_without_a_defragmentation_that_does_not_fit() {
+    let (disk, dir) = (Arc::new(crate::disk::TestDisk::default()), Arc::new(new_dir()));
+    let start = async || {
+        Node::try_on_disk(dir.clone(), disk.clone(), |config| config.bootstrap_defrag_threshold_bytes = Some(0)).await
+    };
+    let node = start().await.unwrap();
+    for key in 0..20 {
+        node.put(put(&key.to_string(), &"v".repeat(1 << 20))).await.unwrap();
+    }
+    node.member.stop().await;
+    let inode = || std::os::unix::fs::MetadataExt::ino(&dir.path().join("member/snap/db").metadata().unwrap());
+    let before = inode();
+    disk.is_tight.store(true, std::sync::atomic::Ordering::Relaxed);
+    start().await.unwrap().put(put("a", "1")).await.unwrap();
+    assert_eq!(inode(), before);
+}
+
+#[tokio::test]
 async fn a_member_does_not_start_on_the_directory_of_an_unfinished_restore() {
     let dir = Arc::new(new_dir());
     let start =

@@ -112,7 +112,7 @@ pub trait DiskFile: fmt::Debug + Send + Sync {
     fn preallocate(&self, len: u64) -> io::Result<()> {
         // The system refuses a length of zero.
         match self.allocate(len.max(1)) {
-            Err(error) if matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) => Ok(()),
+            Err(error) if is_disk_full(&error) => Ok(()),
             result => result,
         }
     }
@@ -364,6 +364,11 @@ impl DiskFile for OsFile {
             Err(error) => Err(error),
         }
     }
+}
+
+/// Returns true if the file system or the user's quota has no space left.
+pub(crate) fn is_disk_full(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
 #[cfg(test)]

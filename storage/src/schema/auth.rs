@@ -1,10 +1,19 @@
-//! Users, roles and the auth status in the db file.
+//! Users, roles and the auth status in the db file. Names that are not UTF-8 are [escaped](forebay_proto::escape) in
+//! memory only.
 
-use forebay_proto::authpb;
-use prost::Message as _;
+use bytes::Bytes;
+use forebay_proto::{
+    authpb,
+    escape::{escape, map_fields, unescape},
+};
+use prost::Message;
 
 use super::{AUTH, AUTH_ENABLED, AUTH_REVISION, AUTH_ROLES, AUTH_USERS, Error, Value, get, malformed, values};
 use crate::db::ReadTxn;
+
+/// The fields with names: a user's own and those of its roles, and that of a role.
+const USER_NAMES: &[u32] = &[1, 3];
+const ROLE_NAMES: &[u32] = &[1];
 
 /// All auth data of a file.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -31,12 +40,20 @@ pub fn auth_revision(revision: u64) -> Value {
 
 /// A user. The key is the user's name.
 pub fn user(user: &authpb::User) -> Value {
-    Value::new(AUTH_USERS, &user.name[..], user.encode_to_vec())
+    Value::new(AUTH_USERS, unescape(&user.name), encode(user, USER_NAMES))
 }
 
 /// A role. The key is the role's name.
 pub fn role(role: &authpb::Role) -> Value {
-    Value::new(AUTH_ROLES, &role.name[..], role.encode_to_vec())
+    Value::new(AUTH_ROLES, unescape(&role.name), encode(role, ROLE_NAMES))
+}
+
+fn encode(record: &impl Message, names: &[u32]) -> Vec<u8> {
+    map_fields(record.encode_to_vec().into(), names, unescape).expect("invariant: prost encodes valid fields")
+}
+
+fn decode<M: Message + Default>(value: &[u8], names: &[u32]) -> Option<M> {
+    M::decode(Bytes::from(map_fields(Bytes::copy_from_slice(value), names, escape).ok()?)).ok()
 }
 
 /// The auth revision; 0 if the file has none.
@@ -51,8 +68,8 @@ pub fn read_auth(txn: &ReadTxn) -> Result<Auth, Error> {
     Ok(Auth {
         enabled: super::read_auth_enabled(txn)?,
         revision: read_auth_revision(txn)?,
-        users: values(txn, AUTH_USERS, "a user", |_, value| authpb::User::decode(value).ok())?,
-        roles: values(txn, AUTH_ROLES, "a role", |_, value| authpb::Role::decode(value).ok())?,
+        users: values(txn, AUTH_USERS, "a user", |_, value| decode(value, USER_NAMES))?,
+        roles: values(txn, AUTH_ROLES, "a role", |_, value| decode(value, ROLE_NAMES))?,
     })
 }
 
@@ -60,6 +77,21 @@ pub fn read_auth(txn: &ReadTxn) -> Result<Auth, Error> {
 mod tests {
     use super::*;
     use crate::schema::tests::scratch;
+
+    #[test]
+    fn names_that_are_not_utf8_are_read_and_written_back_unchanged() {
+        let (_directory, db) = scratch();
+        let stored = [
+            Value::new(AUTH_USERS, *b"j\xfc", *b"\x0a\x02j\xfc\x1a\x02b\xfc"),
+            Value::new(AUTH_ROLES, *b"b\xfc", *b"\x0a\x02b\xfc"),
+        ];
+        let mut txn = db.begin_write().unwrap();
+        stored.iter().for_each(|value| value.put(&mut txn).unwrap());
+        txn.commit().unwrap();
+        let Auth { users, roles, .. } = read_auth(&db.begin_read()).unwrap();
+        assert_eq!(users[0].roles[0].as_bytes(), roles[0].name);
+        assert_eq!([user(&users[0]), role(&roles[0])], stored);
+    }
 
     #[test]
     fn auth_reads_back_as_put() {

@@ -24,7 +24,7 @@ pub use self::{
 };
 use crate::{
     data_dir::LockedDataDir,
-    disk::{BackgroundWork, Disk, DiskFile},
+    disk::{BackgroundWork, Disk, DiskFile, is_disk_full},
     failpoint::{Point, reach},
 };
 
@@ -37,6 +37,13 @@ pub enum SnapError {
     /// The file is empty, cannot be parsed, or has a wrong checksum.
     #[error("snap: {path} is damaged: {reason}")]
     Broken { path: PathBuf, reason: String },
+}
+
+impl SnapError {
+    /// Returns true if the operation failed for lack of space.
+    pub fn is_disk_full(&self) -> bool {
+        matches!(self, SnapError::Io { source, .. } if is_disk_full(source))
+    }
 }
 
 /// The snapshot files of a member, for reading only.
@@ -194,6 +201,12 @@ impl SnapshotFiles {
         }
         raftpb::Snapshot::decode(data).map_err(|error| broken(error.to_string()))
     }
+}
+
+/// The name of a db file that came with the leader's snapshot at this index, and is not installed yet. It is the same
+/// as in etcd.
+pub fn received_db_name(index: u64) -> String {
+    format!("{index:016x}.snap.db")
 }
 
 fn failed(action: &'static str, path: &Path, source: io::Error) -> SnapError {

@@ -15,8 +15,10 @@ use rand::RngExt as _;
 /// Letters before the dot. They have 136 random bits; etcd's 16 letters have 91. etcd members accept any number of
 /// letters.
 const LETTERS: usize = 24;
-/// The maximum number of remembered tokens. Above it, the token goes whose expiry was checked least recently.
+/// The maximum number of remembered tokens.
 const TOKENS_MAX: usize = 100_000;
+/// The number of tokens that stay when the table is full. Finding them reads the whole table, so many go at once.
+const TOKENS_KEPT: usize = 95_000;
 /// The longest TTL: a century. People write the largest number for "never", which cannot be added to a time.
 const TTL_MAX: Duration = Duration::from_hours(100 * 365 * 24);
 
@@ -38,6 +40,17 @@ struct Table {
     due: VecDeque<(Instant, Arc<str>)>,
     /// The users that have logged in. All tokens of a user share its name, which may be long.
     users: HashSet<Arc<str>>,
+}
+
+impl Table {
+    fn forget_least_recently_used(&mut self) {
+        let mut uses: Vec<_> = self.known.values().map(|token| (token.expiry, token.index)).collect();
+        if let Some(surplus) = uses.len().checked_sub(TOKENS_KEPT) {
+            let (_, &mut oldest_kept, _) = uses.select_nth_unstable(surplus);
+            self.known.retain(|_, token| (token.expiry, token.index) >= oldest_kept);
+        }
+        self.due.retain(|(_, prefix)| self.known.contains_key(prefix));
+    }
 }
 
 #[derive(Debug)]
@@ -85,10 +98,8 @@ impl SimpleTokens {
             return;
         }
         let mut table = self.table.lock();
-        while table.known.len() >= TOKENS_MAX
-            && let Some((_, oldest)) = table.due.pop_front()
-        {
-            table.known.remove(&oldest);
+        if table.due.len() >= TOKENS_MAX {
+            table.forget_least_recently_used();
         }
         let prefix: Arc<str> = prefix.into();
         let expiry = now + self.ttl;
@@ -221,14 +232,16 @@ mod tests {
     }
 
     #[test]
-    fn a_flood_of_tokens_pushes_the_oldest_out() {
+    fn a_flood_of_tokens_pushes_the_least_recently_used_out() {
         let (tokens, now) = (SimpleTokens::new(TTL), start());
         for n in 0..TOKENS_MAX as u64 + 10 {
+            let now = now + Duration::from_micros(n);
             tokens.assign("alice", &format!("p{n}"), n, now);
+            assert_eq!(tokens.find("p0.0", now), user("alice"), "the oldest token is in use");
         }
-        assert_eq!(tokens.table.lock().known.len(), TOKENS_MAX);
-        assert_eq!(tokens.find("p9.9", now), TokenLookup::Nobody { index: 9 });
-        assert_eq!(tokens.find("p10.10", now), user("alice"));
+        assert_eq!(tokens.table.lock().known.len(), TOKENS_KEPT + 10);
+        assert_eq!(tokens.find("p5000.5000", now), TokenLookup::Nobody { index: 5000 });
+        assert_eq!(tokens.find("p5001.5001", now), user("alice"));
     }
 
     #[test]
