@@ -224,7 +224,14 @@ async fn accept_connections(port: Port, service: Api, limits: ListenerLimits, dr
         }
     }
     drop(listener);
-    let _ = tokio::time::timeout(grace, async { while connections.join_next().await.is_some() {} }).await;
+    let closed = async {
+        while connections.join_next().await.is_some() {}
+        // Websockets run in tasks of their own.
+        while limiter.released_connections() > 0 {
+            tokio::time::sleep(ACCEPT_PAUSE).await;
+        }
+    };
+    let _ = tokio::time::timeout(grace, closed).await;
     connections.shutdown().await;
 }
 

@@ -66,7 +66,7 @@ const BUFFER_BYTES: usize = 4 << 10;
 /// A longer message is sent in fragments, because the library's write buffer keeps the size of the longest frame.
 const FRAME_BYTES_MAX: usize = 64 << 10;
 
-/// How long a client may take to accept the Close frame.
+/// How long a client may take to answer the Close frame.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Returns true if a request asks for an upgrade to a websocket.
@@ -135,7 +135,7 @@ pub(super) fn upgrade(shared: Arc<HttpState>, path: &str, request: &mut Request)
         // When the client or the call ends, the other one ends too. Dropping the call releases everything that it
         // holds.
         let oversized = tokio::select! {
-            oversized = receive(&mut stream, &partial, values, one_value) => oversized,
+            oversized = receive(&mut stream, &partial, Some(values), one_value) => oversized,
             () = memory.aborted() => return,
             _ = answer(&shared, &path, call, &mut sink) => None,
         };
@@ -147,8 +147,16 @@ pub(super) fn upgrade(shared: Arc<HttpState>, path: &str, request: &mut Request)
                 () = memory.aborted() => return,
             }
         }
-        // This also answers the client's Close frame. Without the answer, a browser reports an abnormal closure.
-        let _ = time::timeout(CLOSE_TIMEOUT, sink.close()).await;
+        let close = async {
+            // This also answers the client's Close frame. Without the answer, a browser reports an abnormal closure.
+            sink.close().await.ok()?;
+            // A ping to a closed socket causes a reset, which discards the part of the response that is not sent yet.
+            receive(&mut stream, &partial, None, true).await
+        };
+        tokio::select! {
+            _ = time::timeout(CLOSE_TIMEOUT, close) => {}
+            () = memory.aborted() => {}
+        }
     });
     Ok(response)
 }
@@ -183,13 +191,13 @@ fn call(handshake: &Request, body: mpsc::Receiver<Bytes>) -> Request {
     call
 }
 
-/// The value for `Authorization`, from the cookie or the subprotocol of the handshake.
+/// The value for `Authorization`, from the cookie, the subprotocol or that field of the handshake.
 fn token(headers: &HeaderMap) -> Option<HeaderValue> {
     let cookies = headers.get_all(COOKIE).iter().filter_map(|cookies| cookies.to_str().ok());
     let cookie = cookies.flat_map(|cookies| cookies.split(';')).find_map(|cookie| cookie.trim().strip_prefix("token="));
     let protocol = || headers.get(SEC_WEBSOCKET_PROTOCOL)?.to_str().ok()?.split_once("Bearer,").map(|(_, token)| token);
-    let token = cookie.or_else(protocol)?.trim_matches([' ', '"']);
-    HeaderValue::try_from(format!("Bearer {token}")).ok()
+    let Some(token) = cookie.or_else(protocol) else { return headers.get(AUTHORIZATION).cloned() };
+    HeaderValue::try_from(format!("Bearer {}", token.trim_matches([' ', '"']))).ok()
 }
 
 /// Passes each message on as a value, until the client leaves. If the method takes one value, the body ends after the
@@ -197,10 +205,9 @@ fn token(headers: &HeaderMap) -> Option<HeaderValue> {
 async fn receive(
     mut stream: impl Stream<Item = Result<Message, tungstenite::Error>> + Unpin,
     partial: &PartialMessageSize,
-    values: mpsc::Sender<Bytes>,
+    mut values: Option<mpsc::Sender<Bytes>>,
     one_value: bool,
 ) -> Option<usize> {
-    let mut values = Some(values);
     loop {
         let message = match stream.next().await? {
             Ok(message) => message,

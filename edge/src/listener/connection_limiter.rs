@@ -142,6 +142,11 @@ impl ConnectionLimiter {
         connections.count() + connections.released
     }
 
+    /// The connections that another limit applies to.
+    pub(super) fn released_connections(&self) -> usize {
+        self.connections.lock().released
+    }
+
     /// Returns true if one more connection can be accepted, possibly after closing another one.
     pub(super) fn has_room(&self) -> bool {
         let connections = self.connections.lock();

@@ -72,6 +72,30 @@ async fn a_watch_takes_values_and_answers_lines() {
 }
 
 #[tokio::test]
+async fn a_websocket_and_a_draining_listener_wait_for_the_close_frame_of_the_client() {
+    use crate::listener::{Drain, ListenerLimits, serve};
+    let (listener, drain) = (tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap(), Drain::default());
+    let (stream, (front, _)) = (tokio::net::TcpStream::connect(listener.local_addr().unwrap()), front());
+    let service = move |request| {
+        let front = front.clone();
+        async move { front.client(request).await }
+    };
+    let mut served =
+        tokio::spawn(serve(listener, service, ListenerLimits::default(), drain.clone(), Duration::from_secs(60)));
+    let (mut socket, _) =
+        tokio_tungstenite::client_async("ws://here/v3/kv/range", stream.await.unwrap()).await.unwrap();
+    socket.send(Message::text(r#"{"key":"YQ=="}"#)).await.unwrap();
+    drain.start();
+    for _ in 0..3 {
+        assert!(timeout(Duration::from_millis(100), &mut served).await.is_err(), "the response is still unread");
+        socket.send(Message::Ping(Default::default())).await.expect("a ping causes no reset");
+    }
+    assert_matches!(socket.next().await, Some(Ok(Message::Text(_))));
+    while socket.next().await.is_some() {}
+    timeout(Duration::from_secs(5), served).await.expect("the listener ends with the websocket").unwrap();
+}
+
+#[tokio::test]
 async fn a_close_frame_of_the_client_is_answered() {
     let (front, _) = front();
     let (mut socket, _) = open(&front, "/v3/watch", &[]).await.unwrap();
@@ -173,9 +197,10 @@ async fn pings_are_not_read_while_their_pongs_are_unread() {
 }
 
 #[tokio::test]
-async fn a_token_comes_as_a_cookie_or_as_a_subprotocol() {
+async fn a_token_comes_as_a_cookie_a_subprotocol_or_a_header() {
     let (front, echo) = front();
-    let cases: [(&[(&'static str, &'static str)], &str); 3] = [
+    let cases: [(&[(&'static str, &'static str)], &str); 4] = [
+        (&[("authorization", "abc.1")], "abc.1"),
         (&[("sec-websocket-protocol", "Bearer, abc.1")], "Bearer abc.1"),
         (&[("cookie", "a=b; token=xyz")], "Bearer xyz"),
         (&[("cookie", "token=xyz"), ("origin", "http://page"), ("accept", "no")], "Bearer xyz"),
