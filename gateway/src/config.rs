@@ -18,8 +18,8 @@ pub struct Config {
     pub hides_member_urls: bool,
     /// How the gateway takes its endpoints from the member list. `None` means never.
     pub endpoint_sync: Option<EndpointSync>,
-    /// Where the gateway registers itself in the upstream. The member list then contains the URLs of all gateways that
-    /// are registered there.
+    /// Where the gateway registers itself in the upstream. With [`Config::hides_member_urls`], the member list then
+    /// contains the URLs of all gateways that are registered there.
     pub registration: Option<Registration>,
     /// Largest request message. If this is below the upstream's limit, the gateway refuses requests that the upstream
     /// would accept.

@@ -56,6 +56,8 @@ impl Gateway {
         };
         admission.set_clients(Arc::clone(&gateway_client), operator_client);
         let registrar = config.registration.clone();
+        // The member list shows the registered gateways only if it hides the members.
+        let client_urls = if config.hides_member_urls { client_urls } else { ClientUrls::default() };
         let registrar =
             registrar.map(|registration| Arc::new(Registrar::new(registration, gateway_client.clone(), client_urls)));
         Gateway {

@@ -68,16 +68,26 @@ struct EntryMetadata {
     name: String,
     /// The ID of the cluster in hex.
     cluster: String,
+    /// The scheme of the gateway's address, which may differ from that of other gateways.
+    scheme: Option<String>,
 }
 
 impl RegistryEntry {
-    /// Reads the entry of a running gateway of this cluster. One of etcd's proxy or of an operator names no cluster.
-    fn read(kv: &KeyValue, cluster_id: u64) -> Option<RegistryEntry> {
+    /// Reads the URL of a running gateway of this cluster. An entry of etcd's proxy or of an operator names neither a
+    /// cluster nor a scheme.
+    fn read_url(kv: &KeyValue, cluster_id: u64, default_scheme: &str) -> Option<String> {
         let entry: RegistryEntry = serde_json::from_slice(&kv.value).ok()?;
         let metadata = entry.metadata.as_str().and_then(|text| serde_json::from_str::<EntryMetadata>(text).ok());
-        let is_copy = metadata.is_some_and(|metadata| kv.lease == 0 || metadata.cluster != format!("{cluster_id:x}"));
-        (entry.op == 0 && !entry.addr.is_empty() && !is_copy).then_some(entry)
+        let is_copy = metadata.as_ref().is_some_and(|own| kv.lease == 0 || own.cluster != format!("{cluster_id:x}"));
+        if entry.op != 0 || entry.addr.is_empty() || is_copy {
+            return None;
+        }
+        Some(url(metadata.and_then(|metadata| metadata.scheme).as_deref().unwrap_or(default_scheme), &entry.addr))
     }
+}
+
+fn url(scheme: &str, address: &str) -> String {
+    if address.contains("://") { address.to_owned() } else { format!("{scheme}://{address}") }
 }
 
 /// A lease, and the cluster that has granted or renewed it.
@@ -200,7 +210,11 @@ impl Registrar {
 
     async fn put_key(&self, lease: ClusterLease) -> Result<(), Status> {
         let name = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
-        let metadata = EntryMetadata { name: name.trim().to_owned(), cluster: format!("{:x}", lease.cluster_id) };
+        let metadata = EntryMetadata {
+            name: name.trim().to_owned(),
+            cluster: format!("{:x}", lease.cluster_id),
+            scheme: Some(self.registration.scheme.to_owned()),
+        };
         let metadata = serde_json::json!(metadata).to_string().into();
         let value = serde_json::to_vec(&RegistryEntry { op: 0, addr: self.registration.address.clone(), metadata })
             .expect("strings can be written as JSON")
@@ -221,10 +235,8 @@ impl Registration {
 
     /// Returns the sorted URLs of the registered gateways. This one runs, so it is among them even without its key.
     fn urls(&self, keys: &[KeyValue], cluster_id: u64) -> Vec<String> {
-        let added = keys.iter().filter_map(|kv| RegistryEntry::read(kv, cluster_id)).map(|entry| entry.addr);
-        let url =
-            |address: String| if address.contains("://") { address } else { format!("{}://{address}", self.scheme) };
-        added.chain([self.address.clone()]).map(url).collect::<BTreeSet<_>>().into_iter().collect()
+        let added = keys.iter().filter_map(|kv| RegistryEntry::read_url(kv, cluster_id, self.scheme));
+        added.chain([url(self.scheme, &self.address)]).collect::<BTreeSet<_>>().into_iter().collect()
     }
 }
 
@@ -238,13 +250,16 @@ mod tests {
         let values = [r#"{"Op":0,"Addr":"https://a:1"}"#, r#"{"Op":1,"Addr":"c:1"}"#, r#"{"Addr":""}"#, "junk"];
         let keys = values.map(|value| KeyValue { value: value.into(), ..KeyValue::default() });
         assert_eq!(own.urls(&keys, 1), ["http://b:1", "https://a:1"]);
+        let with_tls = serde_json::json!({"Addr": "c:1", "Metadata": r#"{"name":"h","cluster":"1","scheme":"https"}"#});
+        let key = KeyValue { value: with_tls.to_string().into(), lease: 7, ..KeyValue::default() };
+        assert_eq!(own.urls(&[key], 1), ["http://b:1", "https://c:1"]);
     }
 
     #[test]
     fn an_entry_that_was_copied_from_another_cluster_is_ignored() {
         let is_read = |metadata: &str, lease| {
             let value = serde_json::json!({"Addr": "a:1", "Metadata": metadata}).to_string().into();
-            RegistryEntry::read(&KeyValue { value, lease, ..KeyValue::default() }, 0xab).is_some()
+            RegistryEntry::read_url(&KeyValue { value, lease, ..KeyValue::default() }, 0xab, "http").is_some()
         };
         let [here, elsewhere] = ["ab", "cd"].map(|cluster| format!(r#"{{"name":"h","cluster":"{cluster}"}}"#));
         assert!(is_read(&here, 7) && is_read(r#"{"name":"etcd-proxy"}"#, 7));

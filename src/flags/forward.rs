@@ -92,7 +92,8 @@ fn endpoints(s: &mut ForwardSettings, text: &str) -> Result<(), String> {
 /// Returns the same command line for `grpc-proxy start`, if all endpoints are `http://`. Only without TLS can a proxy
 /// read the requests that it forwards.
 pub fn as_proxy(args: &[String]) -> Option<Vec<String>> {
-    let mut settings = ForwardSettings::default();
+    // The proxy has the same default, and a flag would override its variables.
+    let mut settings = ForwardSettings { listen_addr: String::new(), ..ForwardSettings::default() };
     let (args, words) = syntax::split_words(&flags(), ETCD_SWITCHES, args);
     let given = syntax::parse(&flags(), &mut settings, &args);
     let is_clear = |endpoint: &String| endpoint.starts_with("http://");
@@ -223,6 +224,7 @@ mod tests {
             Some("--endpoints=http://a:1 --listen-addr=:5 --max-send-bytes=10485760")
         );
         let args = proxy(&["--endpoints=http://a:1", "--member-list=members"]);
+        assert!(args.as_ref().is_some_and(|args| !args.contains("listen-addr")), "a variable may set it");
         assert!(args.is_some_and(|args| args.ends_with(" --member-list=members")));
         for args in [&[][..], &["--endpoints=a:1"], &["--endpoints=https://a:1"], &["--endpoints=http://a:1,b:1"]] {
             assert_eq!(proxy(args), None, "{args:?}");

@@ -41,6 +41,23 @@ async fn a_gateway_that_stops_leaves_its_shares_and_its_address_to_the_others() 
 }
 
 #[tokio::test]
+async fn a_registered_gateway_can_leave_the_member_list_unchanged() {
+    let dir = tempfile::tempdir().unwrap();
+    let member = Role::member(dir.path(), &dir.path().join("data"), "http", &[]);
+    let flags = "--advertise-client-urls=http://front:1 --resolver-prefix=all --resolver-ttl=600 --member-list=members";
+    let flags: Vec<_> =
+        flags.split(' ').map(str::to_owned).chain([format!("--endpoints=127.0.0.1:{}", member.port)]).collect();
+    let mut gateway = Role::spawn(dir.path(), "gateway", "gateway", "http", &flags);
+    gateway.ready();
+    gateway.wait_for_log("registered session", 60).await;
+    // The gateway reads the entries after it has written its own.
+    tokio::time::sleep(std::time::Duration::from_millis(300)).await;
+    let list =
+        |role: &Role| forebay(dir.path(), &format!("ctl --endpoints=127.0.0.1:{} member list", role.port)).unwrap();
+    assert_eq!(list(&gateway), list(&member));
+}
+
+#[tokio::test]
 async fn a_gateway_does_not_take_the_gateways_behind_it_for_a_single_member() {
     let dir = tempfile::tempdir().unwrap();
     let member = Role::member(dir.path(), &dir.path().join("data"), "http", &[]);

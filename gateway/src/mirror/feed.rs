@@ -204,6 +204,8 @@ impl MirrorFeed {
                 }
                 FeedError::Audit
                 | FeedError::OmittedDelete
+                | FeedError::UnverifiedCompacted
+                | FeedError::UnverifiedFile
                 | FeedError::Desync(Desync::Unknown { .. } | Desync::Discontinuous { .. }) => {
                     self.is_contradicted = true;
                 }
@@ -384,12 +386,12 @@ impl MirrorFeed {
         let (state, reader) = (&self.state, mirror.reader());
         let continues = cluster_id == state.rollback_detector.position().cluster_id
             && reader.revision() <= present
-            && match resume::has_same_history(&state.caller, &mut self.gateway_user, &reader)
+            && match resume::compare_history(&state.caller, &mut self.gateway_user, &reader)
                 .await
                 .map_err(FeedError::from)
             {
                 Err(FeedError::Compacted) => false,
-                compared => compared?,
+                compared => compared? == audit::AuditResult::Same,
             };
         self.saved_cluster = None;
         if continues {

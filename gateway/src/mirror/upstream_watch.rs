@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use forebay_edge::{Body, BoxError, grpc};
+use forebay_keyspace::mirror::Ranges;
 use forebay_proto::{
     KeyRange,
     etcdserverpb::{
@@ -76,6 +77,31 @@ pub(super) async fn compacted_revision(
         None
     };
     time::timeout(OPEN_MAX, result).await.ok()?
+}
+
+/// Returns true if a watch of these ranges from `revision` begins with an event of that revision, or is compacted.
+pub(super) async fn begins_at(
+    caller: &UpstreamCaller,
+    identity: &CallerIdentity,
+    ranges: &Ranges,
+    revision: i64,
+) -> bool {
+    let result = async {
+        let watchers = ranges.iter().map(|range| watcher(&range, revision)).collect();
+        let (_requests, mut replies) = open(caller, identity, watchers).await.ok()?;
+        replies.limit_messages(UNFRAGMENTED_MAX);
+        while let Ok(ResponsePart::Message(message)) = replies.next().await {
+            let response = WatchResponse::decode(message).ok()?;
+            if let Some(event) = response.events.first() {
+                return Some(event.kv.as_ref()?.mod_revision == revision);
+            }
+            if response.canceled {
+                return Some(response.compact_revision > 0);
+            }
+        }
+        None
+    };
+    time::timeout(OPEN_MAX, result).await == Ok(Some(true))
 }
 
 /// Returns the request for a watcher of this range.

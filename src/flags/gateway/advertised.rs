@@ -9,18 +9,22 @@ use crate::flags::{Problem, go, url::Url};
 
 /// Returns the URLs that the member list contains instead of the members' own. Empty if they are unknown or not wanted.
 pub(super) fn own_urls(s: &GatewaySettings) -> Vec<Url> {
+    if s.member_list == MEMBER_LIST_GATEWAY { reachable_urls(s) } else { Vec::new() }
+}
+
+fn reachable_urls(s: &GatewaySettings) -> Vec<Url> {
     let is_reachable = |url: &Url| {
         url.port().is_some_and(|port| port != 0) && !matches!(url.host(), None | Some("" | "0.0.0.0" | "::"))
     };
     match (&s.advertise_client_urls[..], &s.listen_client_urls[..]) {
-        _ if s.member_list != MEMBER_LIST_GATEWAY => Vec::new(),
         ([], [only]) if is_reachable(only) => vec![only.clone()],
         (given, _) => given.to_vec(),
     }
 }
 
 /// Returns the registration, if the flags ask for one.
-pub(super) fn registration(s: &GatewaySettings, own_urls: &[Url]) -> Result<Option<Registration>, Problem> {
+pub(super) fn registration(s: &GatewaySettings) -> Result<Option<Registration>, Problem> {
+    let own_urls = &reachable_urls(s)[..];
     let ttl = u64::try_from(s.resolver_ttl).unwrap_or(0);
     if s.resolver_prefix.is_empty() != (ttl == 0) {
         let (flag, given) = match ttl {
@@ -88,7 +92,7 @@ mod tests {
     fn a_registration_has_the_scheme_of_the_advertised_url() {
         let s = settings("http://10.0.0.1:2379", "https://front:1");
         let s = GatewaySettings { resolver_prefix: "proxies".to_owned(), resolver_ttl: 60, ..s };
-        assert_eq!(registration(&s, &own_urls(&s)).expect("accepted").expect("wanted").scheme, "https");
+        assert_eq!(registration(&s).expect("accepted").expect("wanted").scheme, "https");
     }
 
     #[test]
@@ -97,7 +101,7 @@ mod tests {
             let s = settings("http://10.0.0.1:2379", "");
             let s =
                 GatewaySettings { resolver_prefix: prefix.to_owned(), resolver_ttl, namespace: "ns/".to_owned(), ..s };
-            registration(&s, &own_urls(&s)).map_err(|problem| problem.text)
+            registration(&s).map_err(|problem| problem.text)
         };
         let registration = with("proxies", 60).expect("accepted").expect("wanted");
         assert_eq!((&registration.prefix[..], &registration.address[..]), ("ns/proxies", "10.0.0.1:2379"));

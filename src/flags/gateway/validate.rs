@@ -63,7 +63,7 @@ pub(super) fn validate(s: GatewaySettings) -> Result<GatewayConfig, Vec<Problem>
     problems.extend(user.as_ref().err().cloned());
     let uses_tls = discovery.is_some() || endpoints.iter().any(|endpoint| go::uses_tls(endpoint));
     let own_urls = advertised::own_urls(&s);
-    let registration = advertised::registration(&s, &own_urls);
+    let registration = advertised::registration(&s);
     let tls = s.tls.validate(&listening, uses_tls, &mut problems);
     for url in &listening {
         if !url.can_bind() && !s.binds_names {

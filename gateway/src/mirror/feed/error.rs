@@ -28,6 +28,12 @@ pub(crate) enum FeedError {
     /// A limit of the upstream keeps refusing the comparison after an outage, so it may have been restored.
     #[error("the upstream keeps refusing the reads that compare it with the mirror: {0}")]
     Unverified(String),
+    /// A compaction prevents that comparison.
+    #[error("the upstream was compacted during an outage, so it cannot be compared with the mirror")]
+    UnverifiedCompacted,
+    /// A value that cannot be read prevents that comparison.
+    #[error("cannot read the mirror's file to compare it with the upstream; check the disk of --data-dir")]
+    UnverifiedFile,
     /// The keys need more memory than the mirror may use.
     #[error("the keys do not fit into --mirror-max-bytes")]
     TooLarge,
@@ -74,10 +80,10 @@ impl FeedError {
             FeedError::Unauthorised(_) => "unauthorised",
             FeedError::Refused(_) | FeedError::Unverified(_) => "refused",
             FeedError::TooLarge => "too_large",
-            FeedError::File(_) => "file",
+            FeedError::File(_) | FeedError::UnverifiedFile => "file",
             FeedError::TooOld => "too_old",
             FeedError::Namespaces => "namespaces",
-            FeedError::Compacted | FeedError::OmittedDelete => "compacted",
+            FeedError::Compacted | FeedError::OmittedDelete | FeedError::UnverifiedCompacted => "compacted",
             FeedError::Fault(fault) => fault.reason(),
             FeedError::Desync(desync) => desync.reason(),
             FeedError::Audit => "audit",

@@ -69,6 +69,9 @@ pub(super) struct Checkpoint {
     floor: i64,
     /// `key` and `range_end` of each mirrored range.
     ranges: Vec<(Vec<u8>, Vec<u8>)>,
+    /// The number of records, because no checksum shows that a damaged page has lost one. The writer sets it, except in
+    /// files of earlier releases.
+    records: Option<u64>,
 }
 
 impl Checkpoint {
@@ -122,7 +125,7 @@ impl MirrorDir {
     /// Replaces the file by an empty one.
     pub(super) fn create(&self) -> Result<MirrorFile, FileError> {
         self.clear()?;
-        self.start(Db::open(&self.path, db::Options::default())?)
+        self.start(Db::open(&self.path, db::Options::default())?, 0)
     }
 
     /// Reads the file, if there is one. The values stay in it unless all of them fit into memory.
@@ -130,11 +133,12 @@ impl MirrorDir {
         let Ok(metadata) = fs::metadata(&self.path) else { return Ok(None) };
         let mut piece =
             if metadata.len() < self.max_bytes / 2 { RestorePiece::default() } else { RestorePiece::cold(KEPT_VALUES) };
-        let mut loaded: Result<(), FileError> = Ok(());
+        let (mut loaded, mut records) = (Ok::<(), FileError>(()), 0);
         let db = Db::open_showing(&self.path, db::Options::default(), schema::KEY, &mut |leaf| {
             if loaded.is_ok() {
                 loaded = leaf.entries().try_for_each(|(key, record)| {
                     let (revision, tombstone) = Revision::from_bytes(key).ok_or(FileError::Incomplete)?;
+                    records += 1;
                     Ok(piece.record(revision, tombstone, verified(key, record)?)?)
                 });
             }
@@ -147,16 +151,17 @@ impl MirrorDir {
         let mut restore = Restore::new(Some(checkpoint.floor));
         restore.piece(piece)?;
         let keyspace = restore.finish(checkpoint.revision);
-        if keyspace.revision() != checkpoint.revision || checkpoint.floor > checkpoint.revision {
+        let has_lost_records = checkpoint.records.is_some_and(|written| written != records);
+        if has_lost_records || keyspace.revision() != checkpoint.revision || checkpoint.floor > checkpoint.revision {
             return Err(FileError::Incomplete);
         }
-        let file = self.start(db)?;
+        let file = self.start(db, records)?;
         keyspace.set_store(file.values.clone());
         Ok(Some(SavedMirror { file, keyspace, checkpoint }))
     }
 
-    fn start(&self, db: Db) -> Result<MirrorFile, FileError> {
-        let writer = FileWriter::start(db.clone(), self.max_bytes, self.metrics.clone())?;
+    fn start(&self, db: Db, records: u64) -> Result<MirrorFile, FileError> {
+        let writer = FileWriter::start(db.clone(), records, self.max_bytes, self.metrics.clone())?;
         let values = DbValues { db, metrics: self.metrics.cold_reads.clone() };
         let values = Arc::new(ReportingFailures { inner: values, state: writer.state.clone() });
         Ok(MirrorFile { writer, values, max_bytes: self.max_bytes })
@@ -190,8 +195,14 @@ impl MirrorFile {
     pub(super) async fn follow(&self, mirror: &mut Mirror, upstream: UpstreamPosition) -> Result<(), FileError> {
         let reader = mirror.reader();
         let (revision, floor, ranges) = (reader.revision(), reader.floor(), pairs(reader.ranges()));
-        let checkpoint =
-            Checkpoint { cluster_id: upstream.cluster_id, revision, max_bytes: self.max_bytes, floor, ranges };
+        let checkpoint = Checkpoint {
+            cluster_id: upstream.cluster_id,
+            revision,
+            max_bytes: self.max_bytes,
+            floor,
+            ranges,
+            records: None,
+        };
         self.writer.add(mirror.take_journal(), Some((checkpoint, reader.keyspace().clone()))).await
     }
 

@@ -17,7 +17,10 @@ use forebay_proto::{Error, KeyRange, etcdserverpb::RangeRequest};
 use tokio::time;
 use tonic::Status;
 
-use super::{audit, error::is_limited};
+use super::{
+    audit::{self, AuditResult},
+    error::is_limited,
+};
 use crate::own_calls::{caller::UpstreamCaller, credentials::GatewayUser};
 
 /// The number of keys that are compared: this many that were written last, and as many from all over the keyspace.
@@ -26,31 +29,37 @@ const SAMPLE_KEYS: usize = 32;
 const REFUSAL_PAUSE: Duration = Duration::from_millis(250);
 const REFUSALS_MAX: u32 = 20;
 
-/// Returns true if the upstream had the mirror's content at the mirror's revision, as far as counts and a sample show.
-pub(super) async fn has_same_history(
+/// Compares the mirror with the upstream's content at the mirror's revision, by counts and a sample. The comparison is
+/// skipped if the mirror's file cannot be read.
+pub(super) async fn compare_history(
     caller: &UpstreamCaller,
     user: &mut GatewayUser,
     reader: &MirrorReader,
-) -> Result<bool, Status> {
+) -> Result<AuditResult, Status> {
     // Sampling visits every key, so it waits until the upstream has answered.
-    Ok(are_same(caller, user, reader, reader.ranges().iter().collect()).await?
-        && are_same(caller, user, reader, sample(reader).into_iter().map(KeyRange::Key).collect()).await?)
+    match compare(caller, user, reader, reader.ranges().iter().collect()).await? {
+        AuditResult::Same => {
+            compare(caller, user, reader, sample(reader).into_iter().map(KeyRange::Key).collect()).await
+        }
+        other => Ok(other),
+    }
 }
 
 /// Compares the count and the first key of each range.
-async fn are_same(
+async fn compare(
     caller: &UpstreamCaller,
     user: &mut GatewayUser,
     reader: &MirrorReader,
     ranges: Vec<KeyRange>,
-) -> Result<bool, Status> {
+) -> Result<AuditResult, Status> {
     for range in ranges {
         let (key, range_end) = range.key_and_range_end();
         let request = RangeRequest { key, range_end, limit: 1, revision: reader.revision(), ..Default::default() };
         let (mut logins, mut refusals) = (0, 0);
         loop {
             match audit::compare(caller, user.identity(), reader, &request).await {
-                Ok((audit::AuditResult::Same, _)) => break,
+                Ok((AuditResult::Same, _)) => break,
+                Ok((other, _)) => return Ok(other),
                 // Under a rate limit, a comparison that begins anew would never reach its end.
                 Err(status) if is_limited(&status) && refusals < REFUSALS_MAX => {
                     refusals += 1;
@@ -59,11 +68,11 @@ async fn are_same(
                 Err(status) if !Error::FutureRev.matches(&status) => {
                     user.log_in_after(caller, status, &mut logins).await?;
                 }
-                _ => return Ok(false),
+                Err(_) => return Ok(AuditResult::Different),
             }
         }
     }
-    Ok(true)
+    Ok(AuditResult::Same)
 }
 
 fn sample(reader: &MirrorReader) -> BTreeSet<Bytes> {

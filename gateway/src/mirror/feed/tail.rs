@@ -30,7 +30,7 @@ use super::{
     evacuation::Evacuation,
     file::MirrorFile,
     lag::Lag,
-    resume::has_same_history,
+    resume::compare_history,
     watch_protocol::{MirrorChange, ProtocolViolation, WatchError, WatchProtocol, mod_revision, sends_every_delete},
 };
 use crate::{
@@ -39,7 +39,7 @@ use crate::{
         fragments::fragments,
         reads::quorum_read_request::ReadCheck,
         state::{MirrorState, ServingMirror},
-        upstream_watch::{OPEN_MAX, UNFRAGMENTED_MAX, compacted_revision, open, request_progress, watcher},
+        upstream_watch::{OPEN_MAX, UNFRAGMENTED_MAX, begins_at, compacted_revision, open, request_progress, watcher},
     },
     monotonic_reads::rollback_detector::Rollback,
     own_calls::{
@@ -396,16 +396,25 @@ impl WatchTail<'_> {
             let compared = async {
                 // After a restore, etcd does not refuse an old simple token. It waits for the token's raft index.
                 self.gateway_user.authenticate(&self.state.caller).await?;
-                has_same_history(&self.state.caller, self.gateway_user, &self.mirror.reader()).await
+                compare_history(&self.state.caller, self.gateway_user, &self.mirror.reader()).await
             };
             let compared = compared.await;
             if let Some(rollback) = self.state.pending_rollback() {
                 return Err(FeedError::Rollback(rollback));
             }
             match compared.map_err(FeedError::from) {
-                // The next stream reports a compaction.
-                Ok(true) | Err(FeedError::Compacted) => break,
-                Ok(false) => return Err(FeedError::Rollback(Rollback::Revision)),
+                Ok(AuditResult::Same) => break,
+                Ok(AuditResult::Different) => return Err(FeedError::Rollback(Rollback::Revision)),
+                Ok(AuditResult::Skipped) => return Err(FeedError::UnverifiedFile),
+                Err(FeedError::Compacted) => {
+                    // The next stream reports a compaction, unless that is at its first revision. A restore with a
+                    // bumped revision can look the same, but has no event there.
+                    let next = self.mirror.revision() + 1;
+                    match begins_at(&self.state.caller, self.gateway_user.identity(), &self.ranges, next).await {
+                        true => break,
+                        false => return Err(FeedError::UnverifiedCompacted),
+                    }
+                }
                 Err(FeedError::Unreachable(status)) if is_limited(&status) => {
                     if limited_since.get_or_insert_with(Instant::now).elapsed() >= UNVERIFIED_MAX {
                         return Err(FeedError::Unverified(status.message().to_owned()));

@@ -226,6 +226,25 @@ async fn b40_after_an_outage_the_mirror_continues_only_with_the_same_history() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn b40_a_restore_that_is_compacted_at_the_mirrors_next_revision_is_noticed() {
+    let etcd = FakeEtcd::new();
+    etcd.put("k", "lost");
+    etcd.put_all((0..100).map(|number| format!("big/{number}")), &"x".repeat(10_000));
+    let only_k = MirrorConfig { max_bytes: 200_000, prefixes: vec!["k".into()], ..MirrorConfig::default() };
+    let setup = Setup::over(etcd, only_k).await;
+    let mut stream = setup.watch(None).await;
+    stream.create(super::prefixes::on_key("k")).await;
+    setup.etcd.set_down(true);
+    sleep(Duration::from_secs(5)).await;
+    setup.etcd.falsify("k", "restored");
+    // Like a bump, this revision has no event for the mirror.
+    setup.etcd.compact(setup.etcd.put("other", "1"));
+    setup.etcd.set_down(false);
+    assert!(stream.next().await.canceled);
+    assert_eq!(value(&setup.get("k").await), "restored");
+}
+
+#[tokio::test(start_paused = true)]
 async fn b40_a_watch_from_a_compacted_revision_gets_no_events_from_before_a_restore() {
     let setup = Setup::new().await;
     for value in ["v3", "v4", "v5"] {

@@ -192,6 +192,28 @@ async fn a_damaged_value_in_the_file_is_never_served() {
 }
 
 #[tokio::test]
+async fn a_file_that_has_lost_a_record_is_not_resumed() {
+    let (setup, dir) = filled().await;
+    // An older version of the key remains, so the counts of keys agree. Later writes keep it out of the sample.
+    let lost = setup.etcd.put("k0601", &large(601, "second"));
+    for number in 0..40 {
+        setup.etcd.put(&format!("shared{number}"), "small");
+    }
+    setup.get("k0601").await;
+    let etcd = stop(setup, dir.path()).await;
+    {
+        let db = Db::open(dir.path().join("db"), db::Options::default()).unwrap();
+        let mut write = db.begin_write().unwrap();
+        let mut records = write.create_bucket_if_missing(b"key").unwrap();
+        assert!(records.delete(&forebay_storage::schema::RevisionKey::new(lost, 0, false)).unwrap());
+        write.commit().unwrap();
+    }
+    let setup = start(&etcd, dir.path()).await;
+    assert_eq!(setup.metric("forebay_mirror_resumes_total", ""), 0.0);
+    assert!(value(&setup.get("k0601").await) == large(601, "second"));
+}
+
+#[tokio::test]
 async fn a_file_of_a_release_without_checksums_is_resumed() {
     let (setup, dir) = filled().await;
     let etcd = stop(setup, dir.path()).await;

@@ -66,19 +66,20 @@ struct QueuedChanges {
 }
 
 impl FileWriter {
-    /// Starts the thread. `max_bytes` is the memory of the mirror; an eighth of it is for changes that wait.
-    pub(super) fn start(db: Db, max_bytes: u64, metrics: MirrorMetrics) -> Result<FileWriter, FileError> {
+    /// Starts the thread for a file with this many records. `max_bytes` is the memory of the mirror; an eighth of it is
+    /// for changes that wait.
+    pub(super) fn start(db: Db, records: u64, max_bytes: u64, metrics: MirrorMetrics) -> Result<FileWriter, FileError> {
         let queue_bytes = QUEUE_BYTES_MAX.min(max_bytes / 8);
         let room = Arc::new(Semaphore::new(queue_bytes as usize));
         let state = Arc::new(WriterState { memory: AtomicU64::new(0), room, failure: OnceLock::new() });
         let (queue, queued) = channel();
         let shared = state.clone();
         let thread = thread::Builder::new().name("mirror file".into()).spawn(move || {
-            let (mut written, mut budget) = (None, None);
+            let (mut written, mut budget) = (FileContent { records, checkpoint: None }, None);
             while let Some(group) = collect(&queued, queue_bytes / 2) {
                 let reached = group.last().and_then(|changes| changes.reached.clone());
                 let checkpoint = reached.as_ref().map(|(checkpoint, _)| checkpoint);
-                if let Err(error) = commit(&db, &group, checkpoint.filter(|new| written.as_ref() != Some(*new))) {
+                if let Err(error) = commit(&db, &group, checkpoint, &mut written) {
                     return shared.fail(error.to_string());
                 }
                 metrics.file_bytes.set(db.size() as i64);
@@ -87,7 +88,6 @@ impl FileWriter {
                 let removed = group.iter().map(|changes| changes.journal.removed.len() as u64).sum();
                 let budget = budget.get_or_insert_with(|| HotBudget::new(keyspace, max_bytes - queue_bytes));
                 shared.memory.store(budget.enforce(added, removed, checkpoint.revision), Ordering::Relaxed);
-                written = Some(checkpoint);
             }
         })?;
         Ok(FileWriter { state, queue, queue_bytes: queue_bytes as u32, thread })
@@ -140,7 +140,18 @@ fn collect(queued: &Receiver<QueuedChanges>, bytes_max: u64) -> Option<Vec<Queue
     Some(group)
 }
 
-fn commit(db: &Db, group: &[QueuedChanges], checkpoint: Option<&Checkpoint>) -> db::Result<()> {
+/// The state of the file after the last commit.
+struct FileContent {
+    records: u64,
+    checkpoint: Option<Checkpoint>,
+}
+
+fn commit(
+    db: &Db,
+    group: &[QueuedChanges],
+    checkpoint: Option<&Checkpoint>,
+    written: &mut FileContent,
+) -> db::Result<()> {
     let key = |revision: Revision, tombstone| RevisionKey::new(revision.main, revision.sub, tombstone);
     let mut txn = db.begin_write()?;
     let mut keys = txn.create_bucket_if_missing(schema::KEY)?;
@@ -149,15 +160,18 @@ fn commit(db: &Db, group: &[QueuedChanges], checkpoint: Option<&Checkpoint>) -> 
     // A list comes in the order of keys. In the order of the file, each page is written once.
     added.sort_unstable_by_key(|version| version.revision());
     let mut buffer = Vec::new();
+    written.records += added.len() as u64;
     for version in added {
         let key = key(version.revision(), version.is_tombstone());
         keys.put(&key, with_checksum(&key, version.record(), &mut buffer))?;
     }
     for (revision, tombstone) in group.iter().flat_map(|changes| &changes.journal.removed) {
-        keys.delete(&key(*revision, *tombstone))?;
+        written.records -= u64::from(keys.delete(&key(*revision, *tombstone))?);
     }
-    if let Some(checkpoint) = checkpoint {
-        let json = serde_json::to_vec(checkpoint).expect("a checkpoint can be written as JSON");
+    let checkpoint = checkpoint.map(|checkpoint| Checkpoint { records: Some(written.records), ..checkpoint.clone() });
+    if let Some(checkpoint) = checkpoint.filter(|new| written.checkpoint.as_ref() != Some(new)) {
+        let json =
+            serde_json::to_vec(written.checkpoint.insert(checkpoint)).expect("a checkpoint can be written as JSON");
         txn.create_bucket_if_missing(CHECKPOINT_BUCKET)?
             .put(CHECKPOINT_KEY, with_checksum(CHECKPOINT_KEY, &json, &mut buffer))?;
     }
