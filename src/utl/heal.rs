@@ -12,7 +12,7 @@ use forebay_proto::{
 };
 use forebay_utl::{
     gotext,
-    heal::{Files, Identity, scarce_space_beside},
+    heal::{Files, Identity, process_with_old_db, scarce_space_beside},
 };
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code, Status, metadata::MetadataValue};
@@ -126,6 +126,11 @@ pub(super) fn run(args: &[String], out: Out<'_>) -> CommandResult {
         let hint = format!("the cluster has replaced the member already; {}", how_to_resume(old, &add));
         Failure::Failed(Problem::new(error.to_string()).hint(hint))
     })?;
+    if let Some(process) = aside.iter().find_map(|path| process_with_old_db(path)) {
+        let problem =
+            Problem::new(format!("process {process} has opened the old db file meanwhile, and may serve its data"));
+        return Err(Failure::Failed(problem.hint("stop it and whatever restarts it, then heal again with --force")));
+    }
     let names: Vec<_> = aside.iter().map(|path| path.display().to_string()).collect();
     let kept = if aside.is_empty() { String::new() } else { format!("; the old files are in {}", names.join(" and ")) };
     writeln!(

@@ -15,9 +15,9 @@ use forebay_proto::{
 use forebay_storage::{
     data_dir::UnfinishedMarker,
     db::{Db, ReadTxn},
-    disk::OsDisk,
+    disk::{OsDisk, directory_of},
     schema::{self, BUCKETS, KEY, RevisionKey},
-    snap::Membership,
+    snap::{self, Membership},
     wal::{
         WalError,
         scan::{LogRecord, Scan, ScanStart},
@@ -230,6 +230,8 @@ struct Log {
     first: Option<u64>,
     last: u64,
     entries: u64,
+    /// The indices of all snapshot records.
+    snapshots: Vec<u64>,
     /// The IDs of all members that the log mentions.
     members: HashSet<u64>,
     /// True if a snapshot record lists the voters, which it does since etcd 3.5.
@@ -295,6 +297,7 @@ fn log(dir: &Path) -> Result<Log> {
                     log.first = Some(snapshot.index());
                 }
                 log.last = log.last.max(snapshot.index());
+                log.snapshots.push(snapshot.index());
                 log.has_conf_state |= snapshot.conf_state.is_some();
                 log.members.extend(snapshot.conf_state.iter().flat_map(|conf_state| &conf_state.voters));
             }
@@ -334,8 +337,13 @@ fn agreement(path: &Path, index: u64, stored: &Membership, log: &Log) -> Result<
     let mut ids = stored.members.iter().map(|member| &member.id).chain(&stored.removed);
     // A restore by etcdctl 3.4 leaves the backup's members in the db file, until the new ones publish themselves.
     let is_just_restored = !log.has_conf_state && index == log.members.len() as u64;
+    // A member begins at this snapshot. If the leader has sent it, its db file may still wait to be installed.
+    let start = log.snapshots.iter().copied().filter(|at| *at <= log.state.commit()).max().unwrap_or(0);
+    let is_received = || directory_of(path).join(snap::received_db_name(start)).exists();
     let problem = if !(first..=last).contains(&index) {
         format!("expected an index that the log knows, {first} to {last}, found {index}")
+    } else if index < start && !is_received() {
+        format!("expected an index from the log's last snapshot on, {start} to {last}, found {index}")
     } else if !stored.members.is_empty() && !is_just_restored && !ids.any(|id| log.members.contains(id)) {
         format!("expected members of cluster {:x}, found only others", log.metadata.cluster_id())
     } else {

@@ -236,6 +236,22 @@ pub fn scarce_space_beside(aside: &Path) -> Option<u64> {
     OsDisk.space(aside).ok().map(|space| space.free).filter(|free| *free < 2 * size_with_content(aside))
 }
 
+/// Returns the ID of another process that has the db file of a directory that was set aside open. An etcd opens that
+/// file, waits for its lock, and would then run on it beside the new log. Other containers cannot be seen.
+#[must_use]
+pub fn process_with_old_db(aside: &Path) -> Option<u32> {
+    let inode = |path: PathBuf| path.metadata().ok().map(|file| (file.dev(), file.ino()));
+    let db = inode(aside.join("snap/db"))?;
+    let has_db = |process: &u32| {
+        let mut descriptors = fs::read_dir(format!("/proc/{process}/fd")).into_iter().flatten().flatten();
+        // The name is compared first, because a file on a dead network disk would block.
+        descriptors
+            .any(|fd| fs::read_link(fd.path()).is_ok_and(|to| to.ends_with("db")) && inode(fd.path()) == Some(db))
+    };
+    let processes = fs::read_dir("/proc").ok()?.flatten().filter_map(|entry| entry.file_name().to_str()?.parse().ok());
+    processes.filter(|process| *process != std::process::id()).find(has_db)
+}
+
 fn size_with_content(path: &Path) -> u64 {
     match fs::symlink_metadata(path) {
         Ok(found) if found.is_dir() => {

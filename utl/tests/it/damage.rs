@@ -187,3 +187,20 @@ fn a_log_without_its_first_segments_does_not_know_what_was_in_them() {
     assert_eq!(what, "agreement");
     assert!(text.contains("expected an index that the log knows, 3 to 5, found 1"), "{text}");
 }
+
+#[test]
+fn a_db_file_from_before_the_last_snapshot_needs_the_one_from_the_leader() {
+    let dir = tempfile::tempdir().unwrap();
+    let restore = restore(&snapshot(dir.path(), &[]));
+    let member_id = restore.run().unwrap().member_id;
+    let locked = files::lock(&restore.data_dir, &wal_dir(&restore.data_dir), WAIT).unwrap();
+    let (mut wal, _) = Wal::open(&locked, Options::default(), None, None).unwrap();
+    let conf_state = Some(forebay_proto::raftpb::ConfState { voters: vec![member_id], ..Default::default() });
+    wal.save_snapshot(&forebay_proto::walpb::Snapshot { index: Some(9), term: Some(1), conf_state }).unwrap();
+    wal.append(Some(&HardState { term: Some(1), vote: Some(1), commit: Some(9) }), &[], true).unwrap();
+    drop((wal, locked));
+    let (what, text) = one_wrong(&restore.data_dir);
+    assert!(what == "agreement" && text.contains("last snapshot on, 9 to 9, found 1"), "{text}");
+    fs::write(db_path(&restore.data_dir).with_file_name("0000000000000009.snap.db"), "").unwrap();
+    assert_eq!(wrong(&restore.data_dir), []);
+}

@@ -10,7 +10,7 @@ use forebay_storage::{
 use forebay_utl::{
     check,
     files::{db_path, wal_dir},
-    heal::{Files, Identity, scarce_space_beside},
+    heal::{Files, Identity, process_with_old_db, scarce_space_beside},
 };
 
 use crate::files::{restore, snapshot};
@@ -162,4 +162,19 @@ fn a_link_to_the_members_directory_stays() {
     files.begin_anew(files.lock(WAIT).unwrap(), new).unwrap();
     assert!(link.is_symlink() && dir.path().join("disk.damaged/wal").is_dir());
     assert_eq!(files.identity(), Some(new));
+}
+
+#[test]
+fn a_process_that_has_opened_the_old_db_file_is_found() {
+    let dir = tempfile::tempdir().unwrap();
+    let old = restore(&snapshot(dir.path(), &[]));
+    let cluster_id = old.run().unwrap().cluster_id;
+    let files = Files { data_dir: old.data_dir.clone(), wal_dir: None };
+    let db = fs::File::open(db_path(&old.data_dir)).unwrap();
+    let mut waiting = std::process::Command::new("sleep").arg("60").stdin(db).spawn().unwrap();
+    let aside = files.begin_anew(files.lock(WAIT).unwrap(), Identity { member_id: 7, cluster_id }).unwrap();
+    let found = process_with_old_db(&aside[0]);
+    waiting.kill().unwrap();
+    waiting.wait().unwrap();
+    assert_eq!((found, process_with_old_db(&aside[0])), (Some(waiting.id()), None));
 }

@@ -89,6 +89,13 @@ fn a_bumped_revision_is_marked_as_compacted() {
 }
 
 #[test]
+fn a_bump_begins_at_a_compaction_that_has_removed_the_last_revision() {
+    let dir = tempfile::tempdir().unwrap();
+    let restore = Restore { bump_revision: 20, ..restore(&snapshot(dir.path(), &[schema::scheduled_compaction(350)])) };
+    assert_eq!(restore.run().unwrap().revision, 370);
+}
+
+#[test]
 fn a_verified_snapshot_was_restored_and_nothing_is_left_of_it() {
     let dir = tempfile::tempdir().unwrap();
     let snapshot = snapshot(dir.path(), &[]);
