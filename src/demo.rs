@@ -104,8 +104,8 @@ pub fn run(args: &[String]) -> Report {
     if settings.rate == 0 {
         problems.push(Problem::new("--rate must be positive"));
     }
-    if settings.object_bytes > 64 << 20 {
-        problems.push(Problem::new(format!("--object-bytes={} is more than 64 MiB", settings.object_bytes)));
+    if settings.object_bytes > load::BATCH_BYTES {
+        problems.push(Problem::new(format!("--object-bytes={} is more than 1 MiB", settings.object_bytes)));
     }
     if !problems.is_empty() {
         return Report::failed(2, problems);

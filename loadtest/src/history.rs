@@ -9,7 +9,7 @@ mod watchers;
 
 use std::{
     sync::{
-        Arc, Mutex,
+        Arc, Mutex, OnceLock,
         atomic::{AtomicBool, AtomicI64, Ordering},
     },
     time::{Duration, Instant},
@@ -70,8 +70,8 @@ struct Recorder {
     setup: RecordingConfig,
     began: Instant,
     is_over: AtomicBool,
-    /// True when all clients have ended, so no further writes follow.
-    is_final: AtomicBool,
+    /// The time at which all clients had ended. No further writes follow.
+    final_since: OnceLock<Instant>,
     /// The highest revision that any client saw.
     revision: AtomicI64,
     /// The highest revision that a client asked to compact.
@@ -90,7 +90,12 @@ impl Recorder {
     }
 
     fn is_final(&self) -> bool {
-        self.is_final.load(Ordering::SeqCst)
+        self.final_since.get().is_some()
+    }
+
+    /// Returns true if the watchers have had their time for the last events.
+    fn is_settled(&self) -> bool {
+        self.final_since.get().is_some_and(|since| since.elapsed() >= SETTLE)
     }
 
     fn observe_revision(&self, revision: i64) {
@@ -126,7 +131,7 @@ impl Recording {
             setup,
             began: Instant::now(),
             is_over: AtomicBool::new(false),
-            is_final: AtomicBool::new(false),
+            final_since: OnceLock::new(),
             revision: AtomicI64::new(revision),
             compacted: AtomicI64::new(0),
             operations: Mutex::default(),
@@ -149,10 +154,10 @@ impl Recording {
     pub async fn end(mut self) -> History {
         self.shared.is_over.store(true, Ordering::SeqCst);
         while self.clients.join_next().await.is_some() {}
-        self.shared.is_final.store(true, Ordering::SeqCst);
+        self.shared.final_since.get_or_init(Instant::now);
         let settle = async { while self.watchers.join_next().await.is_some() {} };
-        // Events that are still missing now are lost, and the check will report them.
-        let _ = tokio::time::timeout(SETTLE, settle).await;
+        // A watcher without a stream cannot say what it has missed, and would try for ever.
+        let _ = tokio::time::timeout(SETTLE + Duration::from_secs(1), settle).await;
         self.watchers.shutdown().await;
         let operations = std::mem::take(&mut *self.shared.operations.lock().expect("nothing panics under this lock"));
         let mut watches = std::mem::take(&mut *self.shared.watches.lock().expect("nothing panics under this lock"));

@@ -256,7 +256,11 @@ impl BenchSettings {
             prefix: self.key_prefix.clone(),
             key_size: size(self.key_size),
             value_size: size(self.val_size),
-            key_space: self.key_space_size,
+            // New keys of the bystander would lengthen the lists.
+            key_space: match scenario {
+                Scenario::Storm => self.key_space_size.min(self.objects.max(1)),
+                _ => self.key_space_size,
+            },
             sequential: self.sequential_keys,
             range,
             limit: self.limit,

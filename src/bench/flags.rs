@@ -184,7 +184,7 @@ pub fn flags() -> Vec<Flag<BenchSettings>> {
         flag(WATCH, "prevkv", Bool(|s| &mut s.prev_kv), "Watchers request previous values."),
         flag(WATCH, "put-rate", Text(|s| &mut s.rate), "As --rate."),
         flag(WATCH, "put-total", Uint(|s| &mut s.total), "As --total."),
-        flag(STORM, "objects", Uint(|s| &mut s.objects), "Number of keys that each list returns; a larger number also makes abuse heavier."),
+        flag(STORM, "objects", Uint(|s| &mut s.objects), "Number of keys that are written for the lists; a larger number also makes abuse heavier."),
         flag(STORM, "bystander-rate", Uint(|s| &mut s.bystander_rate), "Puts per second of another client, which the load should not disturb. In storm, 0 turns it off."),
         flag(STORM, "all", Bool(|s| &mut s.all), "Run all kinds of abuse, one after the other. This is the default."),
         flag(REPLAY, "speed", Text(|s| &mut s.speed), "Speed of the replay, as a multiple of the recording's."),

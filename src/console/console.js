@@ -837,7 +837,8 @@ function draw(all) {
   const isTyping = $('main').contains(document.activeElement) && /^(INPUT|BUTTON|TEXTAREA)$/.test(document.activeElement.tagName);
   // Drawing would remove the selection, for example of a command that is about to be copied.
   const isSelecting = !getSelection().isCollapsed && $('main').contains(getSelection().anchorNode);
-  if (now() && (all || (!isSelecting && (isLive || (name !== 'keys' && name !== 'editor' && !isTyping))))) {
+  const isForm = name === 'keys' || name === 'editor', isHeld = isTyping && !isLive && !isForm;
+  if (now() && (all || (!isSelecting && !isForm && !isHeld))) {
     const scrolled = [...document.querySelectorAll('main .scroll')].map(part => part.scrollLeft);
     const focusable = () => [...$('main').querySelectorAll('a, button, [tabindex]')], focused = all ? -1 : focusable().indexOf(document.activeElement);
     $('main').replaceChildren(...problemsOf(name), ...make().flat());
@@ -847,7 +848,7 @@ function draw(all) {
     $('main').replaceChildren(card('No answer', '', el('p', { class: 'bad' }, state.error.message)));
   }
   $('operator').textContent = adminToken ? 'stop acting as operator' : 'operator';
-  $('age').textContent = state.paused ? 'paused' : state.error ? `no answer: ${state.error.message}` : isSelecting ? 'paused while text is selected' : `as of ${new Date().toLocaleTimeString()}`;
+  $('age').textContent = state.paused ? 'paused' : state.error ? `no answer: ${state.error.message}` : isSelecting ? 'paused while text is selected' : isHeld && !all ? 'paused while a field or button has the focus' : `as of ${new Date().toLocaleTimeString()}`;
 }
 
 /** Asks for the admin token, or removes it. */

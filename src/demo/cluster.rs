@@ -49,8 +49,8 @@ impl Cluster {
             }
             cluster.spawn(command, &dir.join(format!("m{number}.log")))?;
         }
-        for member in &cluster.members {
-            wait_until_ready(member, dir).await?;
+        for (number, member) in cluster.members.iter().enumerate() {
+            wait_until_ready(member, &dir.join(format!("m{number}.log"))).await?;
         }
         Ok(cluster)
     }
@@ -64,8 +64,9 @@ impl Cluster {
         let url = format!("http://127.0.0.1:{port}");
         let mut command = forebay("gateway")?;
         command.args(["--endpoints", &self.members.join(","), "--listen-client-urls", &url, "--policy"]).arg(policy);
-        self.spawn(command, &dir.join("gateway.log"))?;
-        wait_until_ready(&url, dir).await?;
+        let log = dir.join("gateway.log");
+        self.spawn(command, &log)?;
+        wait_until_ready(&url, &log).await?;
         Ok(url)
     }
 
@@ -113,8 +114,8 @@ fn forebay(role: &str) -> anyhow::Result<Command> {
     Ok(command)
 }
 
-/// Waits until the server responds to a linearizable read.
-async fn wait_until_ready(url: &str, dir: &Path) -> anyhow::Result<()> {
+/// Waits until the server responds to a linearizable read. The error quotes its log, which is deleted at the end.
+async fn wait_until_ready(url: &str, log: &Path) -> anyhow::Result<()> {
     let mut kv = KvClient::new(Endpoint::from_shared(url.to_owned())?.connect_lazy());
     let began = Instant::now();
     loop {
@@ -122,8 +123,8 @@ async fn wait_until_ready(url: &str, dir: &Path) -> anyhow::Result<()> {
             Ok(_) => return Ok(()),
             Err(status) => ensure!(
                 began.elapsed() < START_LIMIT,
-                "{url} does not answer: {status}; its log is in {}",
-                dir.display()
+                "{url} does not answer: {status}; its log ends with: {}",
+                fs::read_to_string(log).unwrap_or_default().lines().last().unwrap_or("nothing")
             ),
         }
         tokio::time::sleep(Duration::from_millis(50)).await;

@@ -16,6 +16,8 @@ use tonic::{
 const JOBS: &str = "/registry/jobs/";
 /// Puts in one transaction; etcd allows 128.
 const BATCH: u64 = 100;
+/// The most bytes of values in one transaction, and so in one object.
+pub(super) const BATCH_BYTES: u64 = 1 << 20;
 /// The timeout of a write. A write that takes longer counts as failed.
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// The TTL of the lease that the API server keeps alive.
@@ -38,13 +40,14 @@ pub(super) async fn fill(at: &str, objects: u64, bytes: u64) -> anyhow::Result<(
     let channel = connect(at, "demo-setup").await?;
     let value = vec![b'x'; usize::try_from(bytes)?];
     let mut writers = JoinSet::new();
-    for first in (0..objects).step_by(BATCH as usize) {
+    let batch = (BATCH_BYTES / bytes.max(1)).clamp(1, BATCH);
+    for first in (0..objects).step_by(batch as usize) {
         let put = |number: u64| PutRequest {
             key: format!("{JOBS}default/backup-{number:08}").into(),
             value: value.clone().into(),
             ..Default::default()
         };
-        let puts = (first..objects.min(first + BATCH))
+        let puts = (first..objects.min(first + batch))
             .map(|number| RequestOp { request: Some(Request::RequestPut(put(number))) });
         let txn = TxnRequest { success: puts.collect(), ..Default::default() };
         let mut kv = KvClient::new(channel.clone());

@@ -2,7 +2,7 @@
 
 use std::{str::FromStr, time::Duration};
 
-use super::{report::TargetReport, run::milliseconds};
+use super::{report::TargetReport, run::milliseconds, scenario::BYSTANDER};
 
 #[derive(Clone, Debug, PartialEq)]
 pub struct Assertion {
@@ -85,6 +85,13 @@ impl Assertion {
                 latencies.map(|latencies| latencies.0.len() as f64 / all.seconds.max(1e-9))
             }
             Figure::Rate => Some(all.rate(series)),
+            Figure::Errors | Figure::ErrorPercent if self.series.is_some() => {
+                let failed = all.all.failed_of(series) as f64;
+                let sent = all.all.answered_of(series) as f64 + failed;
+                let is_count = self.figure == Figure::Errors;
+                let is_known = latencies.is_some() || failed > 0.0 && [BYSTANDER, &report.main].contains(&series);
+                is_known.then(|| if is_count { failed } else { 100.0 * failed / sent })
+            }
             Figure::Errors => Some(all.all.failed() as f64),
             Figure::ErrorPercent => Some(100.0 * all.all.failed_share()),
         };
@@ -115,6 +122,17 @@ mod tests {
         report.main = "put".to_owned();
         report.all = measured;
         report
+    }
+
+    #[test]
+    fn errors_of_the_load_do_not_count_for_the_bystander() {
+        let (meter, mut report) = (crate::bench::meter::Meter::default(), report());
+        meter.record(0, BYSTANDER, Duration::from_millis(1));
+        meter.fail(0, "put", (&tonic::Status::resource_exhausted("refused")).into());
+        report.all.tick(&meter.drain());
+        let holds = |text: &str| text.parse::<Assertion>().unwrap().holds(&report).0;
+        assert!(holds("bystander.errors<1") && holds("put.errors<0.1%") && holds("put.errors>0.09%"));
+        assert!(!holds("errors<1") && !holds("put.errors<1") && !holds("nosuch.errors<100"));
     }
 
     #[test]

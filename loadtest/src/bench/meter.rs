@@ -6,6 +6,8 @@ use hdrhistogram::Histogram;
 use serde::{Deserialize, Serialize};
 use tonic::Status;
 
+use super::scenario::BYSTANDER;
+
 /// Range: one microsecond to ten minutes. Precision: three digits.
 fn histogram() -> Histogram<u64> {
     Histogram::new_with_bounds(1_000, 600_000_000_000, 3).expect("these bounds are right")
@@ -99,6 +101,9 @@ pub struct Interval {
     /// Failed operations by error.
     #[serde(with = "failures")]
     pub failures: BTreeMap<Failure, u64>,
+    /// The number of those that were the bystander's.
+    #[serde(default)]
+    pub bystander_failed: u64,
     /// Counts of unmeasured clients, by name.
     #[serde(default)]
     pub counts: BTreeMap<String, u64>,
@@ -124,6 +129,7 @@ impl Interval {
         for (name, count) in &other.counts {
             *self.counts.entry(name.clone()).or_default() += count;
         }
+        self.bystander_failed += other.bystander_failed;
         self.late += other.late;
         self.queued += other.queued;
     }
@@ -155,6 +161,11 @@ impl Interval {
 
     pub fn failed(&self) -> u64 {
         self.failures.values().sum()
+    }
+
+    /// Returns the number of failures that may belong to a series. Only those of the bystander are told apart.
+    pub fn failed_of(&self, series: &str) -> u64 {
+        if series == BYSTANDER { self.bystander_failed } else { self.failed() - self.bystander_failed }
     }
 
     /// Returns the number of operations, successful or not.
@@ -217,8 +228,11 @@ impl Meter {
     }
 
     /// Records a failed operation.
-    pub fn fail(&self, client: usize, failure: Failure) {
-        self.stripe(client, |stripe| stripe.rest.count_failures(failure, 1));
+    pub fn fail(&self, client: usize, series: &str, failure: Failure) {
+        self.stripe(client, |stripe| {
+            stripe.rest.bystander_failed += u64::from(series == BYSTANDER);
+            stripe.rest.count_failures(failure, 1);
+        });
     }
 
     /// Records an operation that timed out. Its age counts as its latency: percentiles of successful operations alone
@@ -227,6 +241,7 @@ impl Meter {
         self.record(client, series, age);
         self.stripe(client, |stripe| {
             *stripe.rest.given_up.entry(series.to_owned()).or_default() += 1;
+            stripe.rest.bystander_failed += u64::from(series == BYSTANDER);
             stripe.rest.count_failures(failure, 1);
         });
     }
@@ -271,7 +286,7 @@ mod tests {
         let meter = Meter::default();
         for client in 0..100 {
             meter.record(client, "put", Duration::from_micros(100 + client as u64));
-            meter.fail(client, Failure::from(&Status::unavailable("gone")));
+            meter.fail(client, "put", Failure::from(&Status::unavailable("gone")));
         }
         let drained = meter.drain();
         assert_eq!((drained.answered(), drained.failed()), (100, 100));
@@ -299,7 +314,7 @@ mod tests {
         let share = |failed_puts: u32, missing_events: u32| {
             let (meter, failure) = (Meter::default(), Failure::from(&Status::unavailable("gone")));
             (failed_puts..10).for_each(|_| meter.record(0, "put", Duration::from_millis(1)));
-            (0..failed_puts).for_each(|_| meter.fail(0, failure.clone()));
+            (0..failed_puts).for_each(|_| meter.fail(0, "put", failure.clone()));
             (missing_events..1_000).for_each(|_| meter.record(0, EVENT, Duration::from_millis(1)));
             (0..missing_events).for_each(|_| meter.give_up(0, EVENT, Duration::from_secs(1), failure.clone()));
             let all = meter.drain();

@@ -303,7 +303,7 @@ impl Plan {
                         }
                         match outcome {
                             Some(Ok(other)) => meter.record(own, other.unwrap_or(flow.series), slot.intended.elapsed()),
-                            Some(Err(status)) => meter.fail(own, Failure::from(&status)),
+                            Some(Err(status)) => meter.fail(own, flow.series, Failure::from(&status)),
                             None => {
                                 let text = format!("no answer within {limit:?}");
                                 let failure = Failure { code: "(none)".to_owned(), text };

@@ -190,7 +190,7 @@ impl Watchers {
                         Err(status) => break Failure::from(&status),
                     }
                 };
-                meter.fail(number, ended);
+                meter.fail(number, EVENT, ended);
             });
         }
     }

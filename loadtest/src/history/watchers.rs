@@ -78,7 +78,7 @@ enum WatchEnd {
     Cancelled,
     /// The watch has received enough messages, and a new one begins.
     Enough,
-    /// The recording has ended, and all events have arrived.
+    /// The recording has ended, and all events have arrived or count as lost.
     Settled,
 }
 
@@ -134,6 +134,9 @@ async fn follow(shared: &Recorder, connection: &Connection, watch: &mut Watch) -
             silent += 1;
             let progress = WatchRequest { request_union: Some(RequestUnion::ProgressRequest(WatchProgressRequest {})) };
             let is_created = !watch.messages.is_empty();
+            if is_created && shared.is_settled() {
+                return WatchEnd::Settled;
+            }
             if silent > DEAD || (is_created && requests.try_send(progress).is_err()) {
                 return WatchEnd::Broken;
             }

@@ -155,8 +155,8 @@ impl ReplayedQuotas {
         }
     }
 
-    /// Decides about the writes of a request and carries them out if no quota refuses them. The second result is the
-    /// refusal by a quota in Shadow mode, if it were enforced.
+    /// Decides about the writes of a request and carries them out unless a quota refuses them or they have failed. The
+    /// second result is the refusal by a quota in Shadow mode, if it were enforced.
     pub(super) fn write(
         &mut self,
         shape: &RequestShape,
@@ -165,6 +165,7 @@ impl ReplayedQuotas {
         if self.enforced.policy_indices.is_empty() && self.shadowed.policy_indices.is_empty() {
             return (None, None);
         }
+        let has_failed = matches!(request.outcome, RecordedOutcome::Answered { succeeded: false, .. });
         let puts = || shape.puts(request).filter(|(key, _)| self.concerns(key));
         if puts().next().is_some() {
             let writes = Writes::of_puts(puts());
@@ -172,14 +173,14 @@ impl ReplayedQuotas {
                 return (Some(refusal), None);
             }
             let shadow = self.shadowed.refusal(&writes, &self.objects);
-            for (key, size) in writes.puts() {
+            for (key, size) in writes.puts().filter(|_| !has_failed) {
                 let before = self.objects.0.insert(key.to_vec(), size);
                 self.enforced.ledger.put(key, before, size);
                 self.shadowed.ledger.put(key, before, size);
             }
             return (None, shadow);
         }
-        for range in shape.deletes() {
+        for range in shape.deletes().iter().filter(|_| !has_failed) {
             let mut deleted = Vec::new();
             self.objects.each(range, &mut |key, _| {
                 deleted.push(key.to_vec());

@@ -169,6 +169,18 @@ fn a_quota_is_as_full_as_it_was_when_the_recording_began() {
 }
 
 #[test]
+fn failed_writes_take_no_room_in_a_quota_and_free_none() {
+    let quota = policy("  quotas:\n    - {name: few, prefix: /q/, hard: {objects: 1}}\n");
+    let failed = RecordedOutcome::Answered { succeeded: false, actual: ActualCost::default(), count: None };
+    let mut traffic = Traffic::default();
+    traffic.add(0, "alice", Rpc::Put, KeyRange::Key("/q/failed".into()), 10).outcome = failed;
+    traffic.put(1, "alice", "/q/1", 10);
+    traffic.add(2, "alice", Rpc::DeleteRange, KeyRange::Key("/q/1".into()), 5).outcome = failed;
+    traffic.put(3, "bob", "/q/2", 10);
+    assert_eq!(traffic.refusals(&quota, &[]), [enforced("user=bob", "few quota", 1)]);
+}
+
+#[test]
 fn refusals_for_overload_are_noted_and_not_counted() {
     let mut traffic = Traffic::default();
     let by = traffic.0.name("lists");
