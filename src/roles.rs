@@ -66,17 +66,20 @@ pub async fn up(config: ServerConfig) -> anyhow::Result<RoleExit> {
     let lacks_client_certificates = !tls::verifies_clients(&config.client_tls, client_urls);
     let options = PolicyOptions { lacks_client_certificates, ..PolicyOptions::default() };
     let mut file = config.policy.clone().map(|path| PolicyFile::new(path, options));
+    // A start changes the data directory, so a wrong file must be found before it.
+    let (policy, admin_token) =
+        (policy(file.as_mut())?, config.admin_token_file.as_deref().map(admin_token).transpose()?);
     let StartedMember { member, registry, bound, tls, limits } = start_member(&config).await?;
     let gateway_config = Config {
         max_message_bytes: member.config().max_message_bytes(),
         advertise_client_urls: Vec::new(),
         admission: AdmissionConfig {
-            policy: policy(file.as_mut())?,
+            policy,
             memory_bytes: settings::bundled_gateway_memory(&config),
             lists_in_pages: false,
             local_member: Some(Arc::new(BundledMember(member.clone()))),
             has_certificate_users: member.config().client_cert_auth,
-            admin_token: config.admin_token_file.as_deref().map(admin_token).transpose()?,
+            admin_token,
             ..AdmissionConfig::default()
         },
         ..Config::default()
@@ -121,13 +124,13 @@ pub async fn up(config: ServerConfig) -> anyhow::Result<RoleExit> {
 
 /// Runs the bundled server alone.
 pub async fn server(config: ServerConfig) -> anyhow::Result<RoleExit> {
+    let mut file = config.policy.clone().map(|path| PolicyFile::new(path, PolicyOptions::default()));
+    let policy = file.as_mut().map(PolicyFile::load).transpose()?;
     let StartedMember { member, registry, bound, tls, limits } = start_member(&config).await?;
-    let file = config.policy.clone().map(|path| PolicyFile::new(path, PolicyOptions::default()));
     let http = settings::member_http(&config);
     member.register_quota_metrics(&http.names)?;
-    let syncing_quotas = match file {
-        Some(mut file) => {
-            let policy = file.load()?;
+    let syncing_quotas = match file.zip(policy) {
+        Some((file, policy)) => {
             Some(quotas::keep_in_sync(member.clone(), file, policy, quotas::register_is_current(&registry)?))
         }
         None => None,

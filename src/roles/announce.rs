@@ -52,14 +52,24 @@ pub(super) fn print_greeting(config: &ServerConfig) {
     let Some(url) = config.advertise_client_urls.first() else { return };
     let endpoint = url.as_str();
     let is_default = ["http://localhost:2379", "http://127.0.0.1:2379"].contains(&endpoint);
-    let endpoints = if is_default { String::new() } else { format!(" --endpoints {endpoint}") };
+    let mut endpoints = if is_default { String::new() } else { format!(" --endpoints {endpoint}") };
+    // With a port of its own for HTTP, the other one serves only gRPC.
+    let http = match &config.listen_client_http_urls[..] {
+        [] => endpoint.to_owned(),
+        urls => super::own_url(&[], urls),
+    };
+    let is_self_signed = config.client_tls.auto_tls && config.client_tls.cert_file.is_none();
+    if is_self_signed && url.is_tls() {
+        endpoints += " --insecure-skip-tls-verify";
+    }
+    let curl = if is_self_signed && http.starts_with("https") { "curl -sk" } else { "curl -s" };
     let program = std::env::args().next().unwrap_or_else(|| "forebay".to_owned());
     let text = format!(
         "\nforebay listens on {endpoint}, data in {}. Try, from another terminal:\n\
          \n  {program} ctl{endpoints} put greeting hello\
          \n  {program} ctl{endpoints} watch --prefix greet\
-         \n  curl -s {endpoint}/v3/kv/range -d '{{\"key\":\"Z3JlZXRpbmc=\"}}'\n\
-         \nThe console is at {endpoint}/console/.\n\
+         \n  {curl} {http}/v3/kv/range -d '{{\"key\":\"Z3JlZXRpbmc=\"}}'\n\
+         \nThe console is at {http}/console/.\n\
          \nCtrl-C stops it.\n",
         config.member.data_dir.display()
     );

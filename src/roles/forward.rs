@@ -4,11 +4,16 @@
 mod endpoints;
 mod relay;
 
-use std::{io, sync::Arc, time::Duration};
+use std::{
+    io,
+    net::{IpAddr, SocketAddr},
+    sync::Arc,
+    time::Duration,
+};
 
 use forebay_edge::{
     dial,
-    dns::{Resolver, Srv},
+    dns::{self, Resolver, Srv},
     tls::{ClientOptions, Connector, ServerVerification},
 };
 use tokio::{
@@ -31,6 +36,13 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 pub async fn forward(config: ForwardConfig) -> anyhow::Result<RoleExit> {
     let listener = sockets::bind_tcp(&config.listen).await?;
     let all = find_endpoints(&config).await?;
+    let own = listener.local_addr()?;
+    for Endpoint { address, .. } in &all {
+        anyhow::ensure!(
+            !leads_to(address, own).await,
+            "the endpoint {address} is the gateway itself; listen on another port with --listen-addr"
+        );
+    }
     let addresses: Vec<&String> = all.iter().map(|endpoint| &endpoint.address).collect();
     tracing::warn!(
         "connections are forwarded unread, so no limits apply and clients that follow the member list bypass this \
@@ -45,6 +57,14 @@ pub async fn forward(config: ForwardConfig) -> anyhow::Result<RoleExit> {
     let stop = signals::stop(ProcessKind::Role, None).await?;
     notify::stopping();
     Ok(RoleExit::Signalled(stop))
+}
+
+/// Returns true if an endpoint leads to the listener at `own`. One client would then use up all file descriptors.
+async fn leads_to(endpoint: &str, own: SocketAddr) -> bool {
+    let Some(host) = endpoint.strip_suffix(&format!(":{}", own.port())) else { return false };
+    let found = time::timeout(CONNECT_MAX, dns::lookup(host.trim_matches(['[', ']']), own.port())).await;
+    let is_own = |ip: IpAddr| ip == own.ip() || own.ip().is_unspecified() && (ip.is_loopback() || ip.is_unspecified());
+    found.is_ok_and(|found| found.is_ok_and(|addresses| addresses.iter().any(|address| is_own(address.ip()))))
 }
 
 async fn accept(listener: TcpListener, endpoints: Arc<Endpoints>) {
@@ -105,4 +125,23 @@ async fn find_endpoints(config: &ForwardConfig) -> anyhow::Result<Vec<Endpoint>>
 async fn verify_certificate(connector: &Connector, address: &str) -> io::Result<()> {
     let (stream, host) = (connect(address).await?, address.rsplit_once(':').map_or(address, |(host, _)| host));
     time::timeout(CONNECT_MAX, connector.connect(stream, host)).await?.map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn an_endpoint_may_lead_to_the_gateway_under_another_name() {
+        for (endpoint, own, is_own) in [
+            ("localhost:5", "127.0.0.1:5", true),
+            ("127.0.0.1:5", "[::]:5", true),
+            ("[::1]:5", "[::]:5", true),
+            ("127.0.0.1:15", "[::]:5", false),
+            ("127.0.0.2:5", "127.0.0.1:5", false),
+            ("192.0.2.1:5", "[::]:5", false),
+        ] {
+            assert_eq!(leads_to(endpoint, own.parse().unwrap()).await, is_own, "{endpoint} {own}");
+        }
+    }
 }

@@ -179,7 +179,10 @@ fn member_peers(config: &ServerConfig) -> anyhow::Result<PeerTls> {
     let files = &config.peer_tls;
     let listens = config.listen_peer_urls.iter().any(Url::is_tls);
     let has_identity = listens || given_key_pair(files).is_some() || files.auto_tls;
-    if !has_identity && files.trusted_ca_file.is_none() {
+    let has_no_files = !has_identity && files.trusted_ca_file.is_none();
+    // A proxy in front of each member may end TLS.
+    let listed = config.member.initial_cluster.iter().flat_map(|(_, urls)| urls);
+    if has_no_files && !listed.chain(&config.member.advertise_peer_urls).any(|url| url.starts_with("https://")) {
         return Ok(PeerTls { acceptor: None, connector: None });
     }
     let identity =
@@ -216,7 +219,11 @@ fn member_peers(config: &ServerConfig) -> anyhow::Result<PeerTls> {
     };
     // Raft messages arrive on the connections that a member opens, so the allowed names apply to these too.
     let connector = Connector::restricted(options, allowed_certificates(files));
-    let connector = Some(connector.context("cannot set up TLS for connections to peers")?);
+    let connector = match connector {
+        // The system has no CAs. A connection that needs them reports the missing flags.
+        Err(_) if has_no_files => None,
+        connector => Some(connector.context("cannot set up TLS for connections to peers")?),
+    };
     Ok(PeerTls { acceptor, connector })
 }
 
@@ -226,7 +233,8 @@ fn member_clients(config: &ServerConfig) -> anyhow::Result<Option<Acceptor>> {
     if !ports.into_iter().flatten().any(Url::is_tls) {
         return Ok(None);
     }
-    let identity = member_identity(config, "client", &config.client_tls, &config.listen_client_urls)?;
+    let urls = [&config.listen_client_urls[..], &config.listen_client_http_urls].concat();
+    let identity = member_identity(config, "client", &config.client_tls, &urls)?;
     acceptor(&config.client_tls, identity, member_protocol(config)).map(Some)
 }
 

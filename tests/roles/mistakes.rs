@@ -196,3 +196,14 @@ async fn a_hold_of_the_version_of_a_new_cluster_causes_a_warning() {
     let member = Role::member(dir.path(), &dir.path().join("data"), "http", &["--hold-cluster-version"]);
     member.wait_for_log("cannot keep a new cluster open for older etcd releases", 60).await;
 }
+
+#[test]
+fn a_missing_policy_file_is_reported_before_the_data_directory_is_written() {
+    let dir = tempfile::tempdir().unwrap();
+    let urls = "--listen-client-urls=http://127.0.0.1:0 --advertise-client-urls=http://127.0.0.1:0";
+    for role in ["up", "server"] {
+        let words = format!("{role} {urls} --listen-peer-urls=http://127.0.0.1:0 --data-dir=data --policy=nope.yaml");
+        let refusal = forebay(dir.path(), &words).unwrap_err();
+        assert!(refusal.contains("nope.yaml") && !dir.path().join("data").exists(), "{role}: {refusal}");
+    }
+}

@@ -293,3 +293,27 @@ async fn metrics_show_all_members_and_a_leader_that_misses_heartbeats() {
         tokio::time::sleep(Duration::from_millis(500)).await;
     }
 }
+
+#[test]
+fn a_member_without_tls_flags_reaches_a_peer_that_the_system_trusts() {
+    let scratch = tempfile::tempdir().unwrap();
+    let (dir, [secure, plain]) = (scratch.path(), [free_port(), free_port()]);
+    let ours = Authority::new_in(dir, "ours");
+    fs::copy(ours.ca(), dir.join(SYSTEM_CAS)).unwrap();
+    let pair = ours.sign("secure", &CertificateSpec::good(""));
+    let urls = [format!("https://127.0.0.1:{secure}"), format!("http://127.0.0.1:{plain}")];
+    let start = |name: &str, url: &str, more: &[String]| {
+        let flags = format!(
+            "--name={name} --data-dir={name} --listen-peer-urls={url} --initial-advertise-peer-urls={url} \
+             --initial-cluster=secure={},plain={}",
+            urls[0], urls[1]
+        );
+        let flags: Vec<String> = flags.split(' ').map(str::to_owned).chain(more.iter().cloned()).collect();
+        Role::spawn(dir, name, "server", "http", &flags)
+    };
+    let tls =
+        [format!("--peer-cert-file={}", pair.certificate.display()), format!("--peer-key-file={}", pair.key.display())];
+    let (_secure, mut plain) = (start("secure", &urls[0], &tls), start("plain", &urls[1], &[]));
+    plain.ready();
+    assert!(!plain.log_text().contains("needs TLS"), "{}", plain.log_text());
+}

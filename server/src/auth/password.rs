@@ -45,17 +45,9 @@ pub struct TooLong;
 
 /// Returns the hash in an entry. An entry of etcd before 3.5 has the password itself, and each member that applies it
 /// computes a different hash.
-///
-/// Such a password may have any length, because etcd 3.4.23 accepts it and uses its first 72 bytes.
 pub fn of_entry(password: &str, hashed: &str) -> Result<Bytes, UndecodableHash> {
     if !password.is_empty() && hashed.is_empty() {
-        if check_length(password).is_err() {
-            tracing::warn!(
-                "accepted a password of more than 72 bytes from an etcd member; if that release has refused it, the \
-                 members now differ in their users, so compare `forebay ctl user list` on each"
-            );
-        }
-        return Ok(hash_truncated(password, ENTRY_COST).into());
+        return hash(password, ENTRY_COST).map(Bytes::from).map_err(|TooLong| UndecodableHash);
     }
     let lines: String = hashed.chars().filter(|char| !matches!(char, '\r' | '\n')).collect();
     BASE64.decode(lines).map(Bytes::from).map_err(|_| UndecodableHash)
@@ -73,13 +65,9 @@ pub fn check_length(password: &str) -> Result<(), TooLong> {
 
 /// Hashes a password in the same format as Go.
 fn hash(password: &str, cost: u32) -> Result<String, TooLong> {
-    check_length(password).map(|()| hash_truncated(password, cost))
-}
-
-/// Like [`hash`], but ignores the bytes beyond the maximum length.
-fn hash_truncated(password: &str, cost: u32) -> String {
+    check_length(password)?;
     let parts = bcrypt::hash_with_result(password, cost).expect("the cost was checked and there is randomness");
-    parts.format_for_version(Version::TwoA)
+    Ok(parts.format_for_version(Version::TwoA))
 }
 
 /// Returns true if this is the user's password. For an unknown user, this takes the same time.
@@ -239,9 +227,7 @@ mod tests {
         assert_eq!(of_entry("", "YWJj\tZA=="), Err(UndecodableHash));
         let hashed = of_entry("secret", "").unwrap();
         assert!(bcrypt::verify("secret", str::from_utf8(&hashed).unwrap()).unwrap());
-        let long = format!("x{}", "é".repeat(40));
-        let kept = User { password: of_entry(&long, "").unwrap(), ..User::default() };
-        assert!(verify(Some(&kept), &long, CHEAP));
+        assert_eq!(of_entry(&"x".repeat(73), ""), Err(UndecodableHash));
     }
 
     #[tokio::test]

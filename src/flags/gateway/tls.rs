@@ -139,7 +139,7 @@ impl GatewayTlsSettings {
             problem(
                 "--cacert, --cert and --insecure-skip-tls-verify apply to https endpoints, but no endpoint uses https"
                     .to_owned(),
-                "write https:// before the endpoints, or no scheme at all",
+                "write https:// before the endpoints, or no scheme at all; ETCDCTL_CACERT and ETCDCTL_CERT set these flags too",
             );
         }
         if self.trusted_ca_file.is_empty() {
