@@ -23,7 +23,7 @@ use forebay_proto::{
 use tokio::task::JoinSet;
 
 use crate::{
-    check::{Base, History, Operation, Time, Watch},
+    check::{self, Base, History, Operation, Report, Time, Violation, ViolationKind, Watch},
     client::{Connection, MAX_ANSWER},
 };
 
@@ -149,16 +149,39 @@ impl Recording {
         Ok(Recording { base: Base { revision, kvs: answer.kvs }, shared, clients, watchers })
     }
 
+    /// Ends the recording, and checks it. The target must be healthy by now, so a watcher without a stream is a violation.
+    pub async fn check(mut self) -> Report {
+        let unfinished = self.settle().await;
+        let mut report = check::check(&self.into_history());
+        if unfinished > 0 {
+            let text =
+                format!("{unfinished} watchers could not keep a stream open within {SETTLE:?} after the last write");
+            report.violations.push(Violation { kind: ViolationKind::Lost, text });
+        }
+        report
+    }
+
     /// Ends the recording and returns the history. Clients finish their requests, and watchers get time for the last
     /// events.
     pub async fn end(mut self) -> History {
+        self.settle().await;
+        self.into_history()
+    }
+
+    /// Waits for clients and watchers. Returns the number of watchers that have not finished.
+    async fn settle(&mut self) -> usize {
         self.shared.is_over.store(true, Ordering::SeqCst);
         while self.clients.join_next().await.is_some() {}
         self.shared.final_since.get_or_init(Instant::now);
         let settle = async { while self.watchers.join_next().await.is_some() {} };
         // A watcher without a stream cannot say what it has missed, and would try for ever.
         let _ = tokio::time::timeout(SETTLE + Duration::from_secs(1), settle).await;
+        let unfinished = self.watchers.len();
         self.watchers.shutdown().await;
+        unfinished
+    }
+
+    fn into_history(self) -> History {
         let operations = std::mem::take(&mut *self.shared.operations.lock().expect("nothing panics under this lock"));
         let mut watches = std::mem::take(&mut *self.shared.watches.lock().expect("nothing panics under this lock"));
         let last = self.shared.revision();

@@ -66,8 +66,8 @@ const BUFFER_BYTES: usize = 4 << 10;
 /// A longer message is sent in fragments, because the library's write buffer keeps the size of the longest frame.
 const FRAME_BYTES_MAX: usize = 64 << 10;
 
-/// How long a client may take to answer the Close frame.
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a client may take to answer the Close frame. The socket may hold megabytes of the response before it.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns true if a request asks for an upgrade to a websocket.
 pub(super) fn is_upgrade(request: &Request) -> bool {

@@ -165,7 +165,11 @@ impl Interval {
 
     /// Returns the number of failures that may belong to a series. Only those of the bystander are told apart.
     pub fn failed_of(&self, series: &str) -> u64 {
-        if series == BYSTANDER { self.bystander_failed } else { self.failed() - self.bystander_failed }
+        match series {
+            BYSTANDER => self.bystander_failed,
+            _ if series.starts_with(BESIDE) => self.failed(),
+            _ => self.failed() - self.bystander_failed,
+        }
     }
 
     /// Returns the number of operations, successful or not.

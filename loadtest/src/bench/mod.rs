@@ -30,7 +30,6 @@ use self::{
     view::ProgressView,
 };
 use crate::{
-    check,
     client::Target,
     history::{Recording, RecordingConfig},
 };
@@ -105,7 +104,7 @@ impl<'a> Comparison<'a> {
                 measured.seconds = seconds.with_context(|| target.name())?;
                 if let Some(recording) = recording {
                     view.say(&format!("checking the history of {}", target.name()));
-                    report.checks.push(check::check(&recording.end().await));
+                    report.checks.push(recording.check().await);
                 }
             }
         }

@@ -59,6 +59,8 @@ async fn compare(
         loop {
             match audit::compare(caller, user.identity(), reader, &request).await {
                 Ok((AuditResult::Same, _)) => break,
+                // The upstream has answered for a revision that it had compacted before.
+                Ok(_) if reader.range(&request).is_err() => return Ok(AuditResult::Different),
                 Ok((other, _)) => return Ok(other),
                 // Under a rate limit, a comparison that begins anew would never reach its end.
                 Err(status) if is_limited(&status) && refusals < REFUSALS_MAX => {
