@@ -59,7 +59,10 @@ pub fn escape_raft_request(request: Bytes) -> Result<Vec<u8>, DecodeError> {
             // Requests with one name.
             1101 | 1102 | 1200..=1204 => &[1],
             // Requests with a user, and a password or a role.
-            1012 | 1100 | 1103..=1105 => &[1, 2],
+            1012 | 1104 | 1105 => &[1, 2],
+            // Requests that also have the hash of the password.
+            1100 => &[1, 2, 4],
+            1103 => &[1, 2, 3],
             _ => return Ok(None),
         };
         map_fields(message, texts, escape).map(Some)
@@ -107,13 +110,18 @@ mod tests {
                 header: Some(RequestHeader { id: 7, username: name(), auth_revision: 1 }),
                 put: Some(PutRequest { key: key(), value: key(), ..Default::default() }),
                 authenticate: Some(InternalAuthenticateRequest { name: name(), ..Default::default() }),
-                auth_user_add: Some(AuthUserAddRequest { name: name(), password: password(), ..Default::default() }),
+                auth_user_add: Some(AuthUserAddRequest {
+                    name: name(),
+                    password: password(),
+                    hashed_password: password(),
+                    options: None,
+                }),
                 auth_user_delete: Some(AuthUserDeleteRequest { name: name() }),
                 auth_user_get: Some(AuthUserGetRequest { name: name() }),
                 auth_user_change_password: Some(AuthUserChangePasswordRequest {
                     name: name(),
                     password: password(),
-                    ..Default::default()
+                    hashed_password: password(),
                 }),
                 auth_user_grant_role: Some(AuthUserGrantRoleRequest { user: user(), role: role() }),
                 auth_user_revoke_role: Some(AuthUserRevokeRoleRequest { name: name(), role: role() }),

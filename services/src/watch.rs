@@ -83,6 +83,11 @@ pub trait WatchSource: Send + Sync + 'static {
         None
     }
 
+    /// Returns true while creates wait for memory. Cancels may then overtake one, because they free some.
+    fn lacks_memory(&self) -> bool {
+        false
+    }
+
     /// Reports the outcome of the last create request: the ID of the new watcher, or `None` if there is none.
     fn created(&self, _id: Option<i64>) {}
 
@@ -160,6 +165,7 @@ impl WatchService {
         grpc::respond(Body::new(WatchBody {
             requests: Some(Messages::new(&parts.headers, body, self.max_message)),
             pending_request: None,
+            next_request: None,
             stream: Some(stream),
             feeds: Feeds::default(),
             source,
@@ -182,6 +188,8 @@ struct WatchBody {
     requests: Option<Messages<WatchRequest>>,
     /// The request that waits for a decision of the source.
     pending_request: Option<PendingRequest>,
+    /// The request after that one, if it was read in search of cancels.
+    next_request: Option<WatchRequest>,
     /// `None` after the trailers were sent.
     stream: Option<WatchStream>,
     feeds: Feeds,
@@ -221,7 +229,7 @@ impl WatchBody {
         loop {
             match &mut self.pending_request {
                 Some(PendingRequest::Create(request, admission)) => {
-                    let Poll::Ready(admission) = admission.poll_unpin(cx) else { return Ok(()) };
+                    let Poll::Ready(admission) = admission.poll_unpin(cx) else { return self.read_cancels(cx) };
                     stream.record_revision(self.source.known_revision());
                     self.source.created(create(stream, request, admission));
                 }
@@ -244,7 +252,11 @@ impl WatchBody {
                 cx.waker().wake_by_ref();
                 return Ok(());
             }
-            match requests.poll_next(cx)? {
+            let next = match self.next_request.take() {
+                Some(request) => Poll::Ready(Some(request)),
+                None => requests.poll_next(cx)?,
+            };
+            match next {
                 Poll::Pending => return Ok(()),
                 // The client has half-closed the stream. Its watches continue.
                 Poll::Ready(None) => self.requests = None,
@@ -268,6 +280,28 @@ impl WatchBody {
                 },
             }
         }
+    }
+
+    /// Cancels existing watchers while a create waits for memory. It stops at any other request.
+    fn read_cancels(&mut self, cx: &mut Context<'_>) -> Result<(), Status> {
+        let (Some(stream), Some(requests)) = (&mut self.stream, &mut self.requests) else { return Ok(()) };
+        while self.next_request.is_none() && stream.accepts_requests() && self.source.lacks_memory() {
+            match requests.poll_next(cx)? {
+                Poll::Ready(Some(WatchRequest { request_union: Some(RequestUnion::CancelRequest(cancel)) }))
+                    if stream.has_watcher(cancel.watch_id) =>
+                {
+                    stream.cancel(cancel.watch_id);
+                    self.source.canceled(cancel.watch_id);
+                }
+                Poll::Ready(Some(request)) => self.next_request = Some(request),
+                Poll::Ready(None) => {
+                    self.requests = None;
+                    break;
+                }
+                Poll::Pending => break,
+            }
+        }
+        Ok(())
     }
 
     fn poll_data(&mut self, cx: &mut Context<'_>) -> Poll<Result<Bytes, Status>> {

@@ -19,7 +19,7 @@ use crate::{
     snap::{MemberRecord, Membership, member_from_json, member_json},
 };
 
-pub use auth::{Auth, auth_enabled, auth_revision, read_auth, read_auth_revision, role, user};
+pub use auth::{Auth, auth_enabled, auth_revision, read_auth, read_auth_revision, role, user, user_of};
 pub use hashes::{hash, hash_as_dumped, snapshot_hash};
 pub use lost_data::{check_last_written, lost_bucket};
 pub use revision_key::RevisionKey;

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use forebay_proto::{authpb, leasepb, mvccpb::KeyValue};
+use forebay_proto::{authpb, escape::unescape, leasepb, mvccpb::KeyValue};
 use forebay_storage::{
     db::{self, Db, ReadTxn},
     disk::OsDisk,
@@ -128,12 +128,12 @@ fn decoded(bucket: &str, key: &[u8], value: &[u8]) -> Result<Option<String>> {
             format!("role={}, keyPermission=[{}]", quote(&role.name), permissions.join(" "))
         }
         "authUsers" => {
-            let user = authpb::User::decode(value).map_err(|_| wrong())?;
-            let roles: Vec<String> = user.roles.iter().map(|role| quote(role.as_bytes())).collect();
+            let user = schema::user_of(value).ok_or_else(wrong)?;
+            let roles: Vec<String> = user.roles.iter().map(|role| quote(&unescape(role.as_bytes()))).collect();
             let options = user.options.map_or("<nil>".to_owned(), |options| {
                 prototext::print("authpb.UserAddOptions", &options.encode_to_vec()).unwrap_or_default()
             });
-            format!("user={}, roles=[{}], option={options}", quote(&user.name), roles.join(" "))
+            format!("user={}, roles=[{}], option={options}", quote(&unescape(&user.name)), roles.join(" "))
         }
         "meta" => match key {
             b"consistent_index" | b"term" => {

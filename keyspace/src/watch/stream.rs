@@ -251,6 +251,10 @@ impl WatchStream {
         self.replies.push_back(WatcherReply::Refused { revision, reason: reason.into() });
     }
 
+    pub fn has_watcher(&self, id: i64) -> bool {
+        self.ids.contains_key(&id)
+    }
+
     /// Cancels a watcher. There is no reply for an unknown ID.
     pub fn cancel(&mut self, id: i64) {
         let Some(handle) = self.ids.remove(&id) else { return };

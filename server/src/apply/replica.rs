@@ -244,8 +244,8 @@ impl StateMachine for Replica {
         self.memory.is_full()
     }
 
-    fn is_disk_short(&self) -> bool {
-        self.backend.reserve.is_short()
+    fn is_disk_low(&self) -> bool {
+        self.backend.reserve.is_low()
     }
 
     fn needs_restart_to_restore(&self) -> bool {

@@ -47,7 +47,14 @@ pub struct TooLong;
 /// computes a different hash.
 pub fn of_entry(password: &str, hashed: &str) -> Result<Bytes, UndecodableHash> {
     if !password.is_empty() && hashed.is_empty() {
-        return hash(password, ENTRY_COST).map(Bytes::from).map_err(|TooLong| UndecodableHash);
+        // Releases of 3.4 differ in this, and the entry does not name its release.
+        return hash(password, ENTRY_COST).map(Bytes::from).map_err(|TooLong| {
+            tracing::error!(
+                "refused a password of more than 72 bytes in an entry of etcd 3.4; if that etcd has accepted it, the \
+                 members now differ, so compare `etcdctl user list` on each, and see docs/RELEASES.md"
+            );
+            UndecodableHash
+        });
     }
     let lines: String = hashed.chars().filter(|char| !matches!(char, '\r' | '\n')).collect();
     BASE64.decode(lines).map(Bytes::from).map_err(|_| UndecodableHash)

@@ -2,10 +2,11 @@
 
 use std::{cell::Cell, sync::Arc, time::Instant};
 
+use forebay_storage::db;
 use parking_lot::Mutex;
 use tonic::Status;
 
-use super::{Backend, unknown};
+use super::{Backend, disk_reserve::NO_ROOM_FOR_COPY, unknown};
 
 /// A copy is not repeated at once for fewer free bytes. With large values, a new copy has some megabytes itself.
 const GAIN_MIN: u64 = 8 << 20;
@@ -54,7 +55,10 @@ impl Backend {
         let defragmented = db.defragment_while(&is_wanted);
         timer.observe_duration();
         metrics.defragmenting.set(0);
-        defragmented.map_err(|error| reason.get().map_or_else(|| unknown(error), given_up))?;
+        defragmented.map_err(|error| match error {
+            db::Error::NoSpace { .. } => given_up(NO_ROOM_FOR_COPY),
+            error => reason.get().map_or_else(|| unknown(error), given_up),
+        })?;
         *last_ended = Some(Instant::now());
         Ok(())
     }

@@ -26,6 +26,9 @@ const COPY_STEP: u64 = 64 << 20;
 /// The time that the file system gets to free the reserve after a snapshot has replaced the db file.
 const FREEING_TIME: Duration = Duration::from_secs(3);
 
+/// The reason why a copy was given up.
+pub(super) const NO_ROOM_FOR_COPY: &str = "the disk has no room for a copy of the db file";
+
 /// The space that writes may still use.
 #[derive(Debug)]
 pub(crate) struct DiskReserve {
@@ -88,6 +91,11 @@ impl Default for DiskReserve {
 impl DiskReserve {
     pub(crate) fn is_short(&self) -> bool {
         !self.has_room(0)
+    }
+
+    /// Returns true if a few more log files would reach the reserve.
+    pub(crate) fn is_low(&self) -> bool {
+        !self.has_room(2 * RESERVE_MAX.cast_signed())
     }
 
     pub(crate) fn has_room(&self, bytes: i64) -> bool {
@@ -159,7 +167,7 @@ impl DiskReserve {
         let has_room = move |bytes: u64| self.db_space(db).is_none_or(|space| room(space) >= bytes.cast_signed());
         // The copy may be much smaller than the pages in use, so it is also tried if those do not fit.
         let (had_room, needed) = (has_room(0), if has_room(db.size_in_use()) { 0 } else { COPY_STEP });
-        move || (had_room && !has_room(needed)).then_some("the disk has no room for a copy of the db file")
+        move || (had_room && !has_room(needed)).then_some(NO_ROOM_FOR_COPY)
     }
 }
 

@@ -223,8 +223,7 @@ impl PeerClient {
 
     /// Parses a URL. Refuses one that needs TLS if there is no connector.
     fn parse(&self, base: &str) -> Result<PeerUrl, ClientError> {
-        // An older etcd may have stored such brackets in the member list.
-        match PeerUrl::parse(&super::without_ipv4_brackets(base)) {
+        match PeerUrl::parse(&as_etcd_dials(base)) {
             None => Err(ClientError::Url(base.to_owned())),
             Some(url) if url.is_tls && self.tls.is_none() => Err(ClientError::NoTls(base.to_owned())),
             Some(url) => Ok(url),
@@ -373,6 +372,14 @@ pub(crate) async fn get_versions(
     futures::future::join_all(pending).await.into_iter().collect()
 }
 
+/// Normalizes a URL that an etcd has stored in the member list as it was typed.
+fn as_etcd_dials(url: &str) -> String {
+    let url = super::without_ipv4_brackets(url.trim());
+    let Some((scheme, rest)) = url.split_once("://") else { return url.to_string() };
+    let host = if rest.starts_with(':') { "localhost" } else { "" };
+    format!("{}://{host}{rest}", scheme.to_ascii_lowercase())
+}
+
 #[cfg(test)]
 mod tests {
     use std::assert_matches;
@@ -432,5 +439,12 @@ mod tests {
         for connection in ["0", "0", "1", "1", "2"] {
             assert_eq!(client.get(&url, "/", IO_TIMEOUT).await.unwrap().text(), connection);
         }
+    }
+
+    #[test]
+    fn a_stored_url_is_dialed_as_etcd_dials_it() {
+        let stored = [" http://a:1", "http://a:1 ", "HTTP://a:1", "http://:1", "http://[10.0.0.1]:1"];
+        let dialed = ["http://a:1", "http://a:1", "http://a:1", "http://localhost:1", "http://10.0.0.1:1"];
+        assert_eq!(stored.map(as_etcd_dials), dialed);
     }
 }

@@ -51,6 +51,8 @@ pub(super) const IO_TIMEOUT: Duration = Duration::from_secs(30);
 const FRAMES_AHEAD: usize = 16;
 /// The file is synced each time this many bytes were written, while more data arrives. So the last sync is short.
 const SYNCED_BYTES: usize = 64 << 20;
+/// The space that a received db must leave. Raft then saves the snapshot's small file, and stops if that fails.
+const FREE_BYTES_MIN: u64 = 1 << 20;
 
 /// A snapshot that is ready to be installed.
 pub(crate) struct PreparedSnapshot {
@@ -209,6 +211,9 @@ impl SnapshotReceiver {
         }
         drop(frames);
         let written = writing.await.unwrap_or_else(|panic| resume_unwind(panic.into_panic()));
+        let is_disk_full = || self.backend.db().disk_space().is_ok_and(|space| space.free < FREE_BYTES_MIN);
+        let written =
+            written.and_then(|()| if is_disk_full() { Err(io::ErrorKind::StorageFull.into()) } else { Ok(()) });
         written.map_err(|error| SaveError::Write { path: temporary.0.clone(), error })?;
         tokio::fs::rename(&temporary.0, &path).await?;
         let renamed = TemporaryFile(path);

@@ -2,6 +2,7 @@
 
 use forebay_proto::{
     Error,
+    escape::is_escaped,
     etcdserverpb::{
         AlarmRequest, AlarmType, AuthRoleGrantPermissionRequest, InternalRaftRequest, alarm_request::AlarmAction,
     },
@@ -42,6 +43,35 @@ pub(super) fn check_limits(
         _ => Ok(()),
     };
     checked.map_err(Box::new)
+}
+
+/// Refuses names that stand for bytes that are not UTF-8, because etcd would take them for other names. Such a user or
+/// role may only be read, and be deleted once there are no older members.
+pub(super) fn check_escaped_names(
+    request: &InternalRaftRequest,
+    has_older_members: impl FnOnce() -> bool,
+) -> Result<(), Status> {
+    use InternalRaftRequest as R;
+    let is_refused = match request {
+        R { authenticate: Some(login), .. } => is_escaped(&login.name),
+        R { auth_user_add: Some(add), .. } => is_escaped(&add.name),
+        R { auth_user_change_password: Some(change), .. } => is_escaped(&change.name),
+        R { auth_user_grant_role: Some(grant), .. } => is_escaped(&grant.user) || is_escaped(&grant.role),
+        R { auth_user_revoke_role: Some(revoke), .. } => is_escaped(&revoke.name) || is_escaped(&revoke.role),
+        R { auth_role_add: Some(add), .. } => is_escaped(&add.name),
+        R { auth_role_grant_permission: Some(grant), .. } => is_escaped(&grant.name),
+        R { auth_role_revoke_permission: Some(revoke), .. } => is_escaped(&revoke.role),
+        R { auth_user_delete: Some(delete), .. } => is_escaped(&delete.name) && has_older_members(),
+        R { auth_role_delete: Some(delete), .. } => is_escaped(&delete.role) && has_older_members(),
+        _ => false,
+    };
+    if !is_refused {
+        return Ok(());
+    }
+    Err(Status::invalid_argument(
+        "forebay: this name stands for one that is not UTF-8; it can only be deleted, through an etcd member or once \
+         all members are Forebay's",
+    ))
 }
 
 fn check_name(kind: &str, name: &str) -> Result<(), Status> {

@@ -176,7 +176,7 @@ impl<S: StateMachine, T: Transport> Driver<S, T> {
             if self.transfers.need_entries() || self.state_machine.is_out_of_memory() {
                 self.compact_log();
             }
-            if self.state_machine.is_disk_short() {
+            if self.state_machine.is_disk_low() {
                 self.wal.purge();
             }
             // One tick is enough after a pause, because the waiting messages show what happened in the meantime.

@@ -174,8 +174,8 @@ pub trait StateMachine: Send + 'static {
         false
     }
 
-    /// Returns true if writes are refused for lack of disk space.
-    fn is_disk_short(&self) -> bool {
+    /// Returns true if so little disk space is left that the log should keep only the files that it needs.
+    fn is_disk_low(&self) -> bool {
         false
     }
 

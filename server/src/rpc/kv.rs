@@ -311,7 +311,10 @@ async fn prepare_stored_values(member: &Member, caller: &Caller, txn: &TxnReques
     }
     match member.reader().view().evaluate(|snapshot| Ok(kept_bytes(snapshot, txn)))? {
         0 => {}
-        bytes => member.check_disk_space(bytes).await?,
+        bytes => {
+            check_kept_memory(member, bytes)?;
+            member.check_disk_space(bytes).await?;
+        }
     }
     if member.reader().has_cold_values() { read_cold_values(member, txn).await } else { Ok(()) }
 }
@@ -326,6 +329,17 @@ fn kept_bytes(snapshot: &Snapshot<'_>, txn: &TxnRequest) -> u64 {
         _ => 0,
     };
     u64::max(txn.success.iter().map(of_operation).sum(), txn.failure.iter().map(of_operation).sum())
+}
+
+/// Fails if memory is short for [`kept_bytes`]. Apply holds them twice: as they were read, and in the new versions.
+fn check_kept_memory(member: &Member, bytes: u64) -> Result<(), Status> {
+    member.memory().check_response(usize::try_from(2 * bytes).unwrap_or(usize::MAX)).map_err(|_| {
+        Status::resource_exhausted(format!(
+            "forebay: the puts with ignore_value store {} MiB again, which the memory limit does not leave; send \
+             fewer at a time",
+            bytes.div_ceil(1 << 20)
+        ))
+    })
 }
 
 /// Reads the cold values on which a write depends.

@@ -179,6 +179,10 @@ impl WatchSource for MemberWatches {
         Some(admitted.boxed())
     }
 
+    fn lacks_memory(&self) -> bool {
+        self.member.memory().is_exhausted()
+    }
+
     fn is_paused(&self) -> bool {
         self.owner.is_check_pending.load(Ordering::Relaxed)
     }

@@ -131,7 +131,10 @@ pub enum StartError {
         db: PathBuf,
     },
     /// `--wal-dir` has no log, but the data directory has one.
-    #[error("--wal-dir {log} has no log, but {unused} has one; move its files there, or leave the flag out")]
+    #[error(
+        "--wal-dir {log} has no log, but {unused} has one; move its files there, or leave the flag out. If it is an \
+         old copy, mount the volume of --wal-dir, or move the copy away"
+    )]
     LogInDataDir {
         /// The configured directory of the log.
         log: PathBuf,

@@ -241,7 +241,9 @@ async fn tombstones_have_a_reserve_on_the_disk_or_their_delete_is_refused() {
     disk.is_tight.store(true, Ordering::Relaxed);
     eventually("the alarm is raised", async || !raised(&node).await.is_empty()).await;
     disk.is_short.store(true, Ordering::Relaxed);
-    node.defragment(DefragmentRequest {}).await.unwrap();
+    // The copy does not fit, but the disk is measured afterwards.
+    let (_, text) = refusal(node.defragment(DefragmentRequest {}).await);
+    assert!(text.ends_with("the disk has no room for a copy of the db file"), "{text}");
     let all_keys = DeleteRangeRequest { key: zero(), range_end: zero(), prev_kv: false };
     let (_, text) = refusal(node.delete(all_keys).await);
     assert!(text.contains("needs 21 MiB of disk space"), "{text}");

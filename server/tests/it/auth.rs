@@ -433,3 +433,11 @@ async fn the_minimum_length_applies_only_to_new_passwords() {
     let without = AuthUserAddRequest { options: Some(UserAddOptions { no_password: true }), ..user("carol", "") };
     node.call_with::<AuthUserAddResponse>(ADD_USER, root, &without).await.unwrap();
 }
+
+#[tokio::test]
+async fn no_user_gets_a_name_that_stands_for_other_bytes() {
+    let node = Node::start().await;
+    let (code, text) = refusal(node.call::<AuthUserAddResponse>(ADD_USER, &user("j\u{10fffc}", "secret")).await);
+    assert!(code == Code::InvalidArgument && text.contains("not UTF-8"), "{text}");
+    node.call::<AuthUserAddResponse>(ADD_USER, &user("jü", "secret")).await.unwrap();
+}

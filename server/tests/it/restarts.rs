@@ -502,10 +502,14 @@ async fn a_member_does_not_use_an_old_log_if_its_data_directory_has_a_newer_one(
 async fn a_member_with_an_empty_wal_dir_names_the_log_in_its_data_directory() {
     let dir = Arc::new(new_dir());
     Node::try_on_disk(dir.clone(), Arc::new(OsDisk), |_| {}).await.unwrap().member.stop().await;
-    let started =
-        Node::try_on_disk(dir.clone(), Arc::new(OsDisk), |config| config.wal_dir = Some(dir.path().join("log")));
-    let error = started.await.err().expect("the log is missing").to_string();
-    assert!(error.contains("member/wal has one") && !error.contains("--force-new-cluster"), "{error}");
+    for is_forced in [false, true] {
+        let change = |config: &mut Config| {
+            (config.wal_dir, config.force_new_cluster) = (Some(dir.path().join("log")), is_forced);
+        };
+        let error =
+            Node::try_on_disk(dir.clone(), Arc::new(OsDisk), change).await.err().expect("it is refused").to_string();
+        assert!(error.contains("member/wal has one"), "{error}");
+    }
 }
 
 #[tokio::test]

@@ -27,6 +27,7 @@ use super::*;
 #[derive(Default)]
 struct ScriptedSource {
     term: AtomicU64,
+    lacks_memory: Mutex<bool>,
     admissions: Mutex<VecDeque<oneshot::Receiver<CreateDecision>>>,
     fresh: Mutex<VecDeque<oneshot::Receiver<bool>>>,
     feeds: Mutex<VecDeque<mpsc::UnboundedReceiver<FeedItem>>>,
@@ -46,6 +47,10 @@ impl WatchSource for ScriptedSource {
     fn admit(&self, _: &WatchCreateRequest) -> Option<BoxFuture<'static, CreateDecision>> {
         let admission = self.admissions.lock().pop_front()?;
         Some(admission.map(|admission| admission.expect("the test answers")).boxed())
+    }
+
+    fn lacks_memory(&self) -> bool {
+        *self.lacks_memory.lock()
     }
 
     fn wait_until_current(&self) -> Option<BoxFuture<'static, bool>> {
@@ -196,6 +201,22 @@ async fn b14_creates_are_answered_in_order_when_they_are_admitted_and_events_do_
     assert_eq!(client.next().await, "0@10/0 canceled");
     mirror.apply(&[put("a", 2, 4, 11)]).unwrap();
     assert_eq!(client.next().await, "1@11/0 a@11");
+}
+
+#[tokio::test(start_paused = true)]
+async fn cancels_of_existing_watchers_overtake_a_create_that_waits_for_memory() {
+    let (_mirror, source, mut client) = open_stream();
+    client.create("a", 0).await;
+    assert_eq!(client.next().await, "0@9/0 created");
+    *source.lacks_memory.lock() = true;
+    let admission = source.admission();
+    client.create("b", 0).await;
+    for watch_id in [0, 1] {
+        client.ask(RequestUnion::CancelRequest(WatchCancelRequest { watch_id })).await;
+    }
+    assert_eq!([client.next().await, client.next().await], ["0@9/0 canceled", "nothing"]);
+    admission.send(CreateDecision::Serve).unwrap();
+    assert_eq!([client.next().await, client.next().await], ["1@9/0 created", "1@9/0 canceled"]);
 }
 
 #[tokio::test(start_paused = true)]

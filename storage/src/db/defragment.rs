@@ -78,11 +78,13 @@ fn write_copy(
     // No sync is needed before the copy is complete.
     let lazily = Options { page_size: from.meta.page_size, sync: false, ..options.clone() };
     let file = lock_db(&*options.disk, temporary)?;
-    let writer = FairMutex::new(open_writer(file, temporary, path, &lazily, None)?);
+    let free = options.disk.space(directory_of(path)).map_or(u64::MAX, |space| space.free);
+    let length_max = free - LOG_ROOM.min(free / 8);
+    let writer = FairMutex::new(Writer { length_max, ..open_writer(file, temporary, path, &lazily, None)? });
     let store = writer.lock().store.clone();
     copy(from, &writer, SyncAhead { store, path, sync: options.sync, is_wanted, copied: 0 })?;
     let mut writer = writer.into_inner();
-    writer.sync = options.sync;
+    (writer.sync, writer.length_max) = (options.sync, u64::MAX);
     reach(Point::DefragCopied);
     if options.sync {
         writer.store.file.sync_data().map_err(writer.store.io("fsync", 0))?;
@@ -90,6 +92,10 @@ fn write_copy(
     reach(Point::DefragSynced);
     Ok(writer)
 }
+
+/// The space that a copy leaves free, unless that is more than an eighth. A member goes on writing its log meanwhile,
+/// and stops if that fails.
+const LOG_ROOM: u64 = 8 << 20;
 
 /// The number of bytes to copy before the next sync, and before the next call of `is_wanted`. With a large value, all
 /// other syncs on this disk, such as those of the log, wait for more data to be written.

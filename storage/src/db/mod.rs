@@ -372,7 +372,14 @@ fn open_writer(
         // The previous process may have ended after it named the file and before the name was durable.
         disk.sync_dir(directory_of(path)).map_err(failed("fsync of the directory"))?;
     }
-    Ok(Writer { store: Arc::new(store), freelist, length, growth: options.growth, sync: options.sync })
+    Ok(Writer {
+        store: Arc::new(store),
+        freelist,
+        length,
+        growth: options.growth,
+        length_max: u64::MAX,
+        sync: options.sync,
+    })
 }
 
 /// Returns true if the file is new, or if a crash interrupted its creation before the first commit.

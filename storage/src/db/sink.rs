@@ -145,13 +145,16 @@ impl<'w> PageSink<'w> {
 
     /// Grows the file if necessary: by `growth` more than needed, or only as needed if the disk has no room for that.
     fn grow(&mut self) -> Result<()> {
-        let Writer { store, length, growth, .. } = &mut *self.writer;
+        let Writer { store, length, growth, length_max, .. } = &mut *self.writer;
         let needed = self.staged.high_water * store.page_size as u64;
         if needed <= *length {
             return Ok(());
         }
         let generous = needed + store.page_size as u64 + *growth;
-        let grow = |length| store.file.allocate(length).map(|()| length);
+        let grow = |length| match length <= *length_max {
+            true => store.file.allocate(length).map(|()| length),
+            false => Err(std::io::ErrorKind::StorageFull.into()),
+        };
         *length = grow(generous).or_else(|_| grow(needed)).map_err(|source| Error::NoSpace {
             path: store.path.clone(),
             length: needed,

@@ -26,6 +26,8 @@ pub(super) struct Writer {
     /// The file's length, as far as this process knows.
     pub(super) length: u64,
     pub(super) growth: u64,
+    /// The length beyond which the file must not grow.
+    pub(super) length_max: u64,
     /// If true, a commit waits until the disk has the data.
     pub(super) sync: bool,
 }

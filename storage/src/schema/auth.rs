@@ -48,6 +48,11 @@ pub fn role(role: &authpb::Role) -> Value {
     Value::new(AUTH_ROLES, unescape(&role.name), encode(role, ROLE_NAMES))
 }
 
+/// Decodes a stored user.
+pub fn user_of(value: &[u8]) -> Option<authpb::User> {
+    decode(value, USER_NAMES)
+}
+
 fn encode(record: &impl Message, names: &[u32]) -> Vec<u8> {
     map_fields(record.encode_to_vec().into(), names, unescape).expect("invariant: prost encodes valid fields")
 }
@@ -68,7 +73,7 @@ pub fn read_auth(txn: &ReadTxn) -> Result<Auth, Error> {
     Ok(Auth {
         enabled: super::read_auth_enabled(txn)?,
         revision: read_auth_revision(txn)?,
-        users: values(txn, AUTH_USERS, "a user", |_, value| decode(value, USER_NAMES))?,
+        users: values(txn, AUTH_USERS, "a user", |_, value| user_of(value))?,
         roles: values(txn, AUTH_ROLES, "a role", |_, value| decode(value, ROLE_NAMES))?,
     })
 }

@@ -512,3 +512,22 @@ fn deleting_long_values_hardly_grows_the_file() {
         assert_eq!(db.size_in_use(), in_use, "no page is lost");
     }
 }
+
+#[test]
+fn a_copy_does_not_take_the_last_bytes_of_the_disk() {
+    use forebay_storage::disk::{Disk as _, sim::SimDisk};
+    let disk = SimDisk::new();
+    disk.create_dir_all(Path::new("/data")).unwrap();
+    let db = Db::open("/data/db", Options { disk: std::sync::Arc::new(disk.clone()), ..Options::default() }).unwrap();
+    let put = |key: &[u8]| {
+        let mut txn = db.begin_write().unwrap();
+        txn.create_bucket_if_missing(b"key").unwrap().put(key, &vec![7; 1 << 20]).unwrap();
+        txn.commit().unwrap();
+    };
+    put(b"a");
+    disk.report_free(1100 << 10);
+    assert_matches!(db.defragment(), Err(Error::NoSpace { .. }));
+    disk.report_free(1300 << 10);
+    db.defragment().unwrap();
+    put(b"b");
+}

@@ -8,7 +8,7 @@ use std::{
 use forebay_keyspace::Reader;
 use tonic::Status;
 
-use super::{EVICT_PERCENT, MemoryLimit, pressure::KEYS_HIGH_PERCENT};
+use super::{EVICT_PERCENT, MemoryLimit, pressure::KEYS_HIGH_PERCENT, take_turn};
 
 /// The part of the limit that the tombstones of one delete may always take, because deleting is how to free memory.
 const DELETE_PERCENT: u64 = 20;
@@ -62,6 +62,10 @@ impl MemoryLimit {
         let budget = if self.is_overfull() { self.part(1) / 2 } else { u64::MAX };
         let mut delete_budget = self.delete_budget.lock();
         delete_budget.renew(reader.compacted_revision(), reader.revision(), Instant::now());
+        // The measurement of the keys lags, so deletes in quick succession count as one.
+        if needed > SMALL_BYTES_MAX {
+            self.check_tombstones(needed + delete_budget.recent.iter().sum::<u64>())?;
+        }
         if delete_budget.spend(needed, budget) {
             return Ok(());
         }
@@ -83,6 +87,9 @@ pub(super) struct DeleteBudget {
     small: u64,
     large: u64,
     spent_at: Option<Instant>,
+    /// The bytes of the current period of [`APPLIED_WITHIN`], and of the one before it.
+    recent: [u64; 2],
+    period_began_at: Option<Instant>,
 }
 
 impl DeleteBudget {
@@ -93,6 +100,9 @@ impl DeleteBudget {
         if compacted_revision > self.compacted_revision || (revision <= compacted_revision && is_settled) {
             *self = DeleteBudget { compacted_revision, ..DeleteBudget::default() };
         }
+        if take_turn(&mut self.period_began_at, now, APPLIED_WITHIN) {
+            self.recent = [0, if is_settled { 0 } else { self.recent[0] }];
+        }
     }
 
     /// Counts a delete, unless earlier ones of its size have taken `budget` bytes. Returns true if it was counted.
@@ -101,6 +111,7 @@ impl DeleteBudget {
         let is_counted = bytes > 0 && *spent < budget;
         if is_counted {
             *spent += bytes;
+            self.recent[0] += bytes;
             self.spent_at = Some(Instant::now());
         }
         is_counted || bytes == 0
@@ -119,6 +130,19 @@ mod tests {
             let spent = [600, 600, 600, 0, 1 << 20, 1 << 20].map(|bytes| budget.spend(bytes, 1000));
             assert_eq!(spent, [true, true, false, true, true, false]);
         }
+    }
+
+    #[test]
+    fn deletes_that_are_not_measured_yet_count_as_one() {
+        let (memory, reader) = (MemoryLimit::new(Some(100 << 20)), forebay_keyspace::Keyspace::new().reader());
+        memory.used.store(80 << 20, Ordering::Relaxed);
+        memory.keys.store(70 << 20, Ordering::Relaxed);
+        let accepted = (0..20).filter(|_| memory.spend_on_tombstones(6 << 20, &reader).is_ok());
+        assert_eq!(accepted.count(), 3);
+        assert!(memory.spend_on_tombstones(SMALL_BYTES_MAX, &reader).is_ok(), "a compaction may need one more");
+        let mut budget = memory.delete_budget.lock();
+        budget.renew(0, 9, Instant::now() + APPLIED_WITHIN);
+        assert_eq!(budget.recent, [0, 0]);
     }
 
     #[test]
