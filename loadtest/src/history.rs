@@ -149,7 +149,7 @@ impl Recording {
         Ok(Recording { base: Base { revision, kvs: answer.kvs }, shared, clients, watchers })
     }
 
-    /// Ends the recording, and checks it. The target must be healthy by now, so a watcher without a stream is a violation.
+    /// Ends the recording, and checks it. A watcher that cannot keep a stream open by now is a violation.
     pub async fn check(mut self) -> Report {
         let unfinished = self.settle().await;
         let mut report = check::check(&self.into_history());

@@ -44,8 +44,8 @@ pub(super) async fn bind(url: &Url, flags: &str, shares_port: bool) -> anyhow::R
     match listen(host, *port, shares_port).await {
         Ok(listener) => Ok(listener.into()),
         Err(error) if error.kind() == io::ErrorKind::AddrInUse => anyhow::bail!(
-            "port {port} of {url} is in use: another process listens there, or two listen URLs overlap; stop it, or listen \
-             elsewhere with {flags}"
+            "port {port} of {url} is in use: another process listens there, or two listen URLs overlap; stop it, or \
+             listen elsewhere with {flags}"
         ),
         Err(error) => Err(error).with_context(|| format!("cannot listen on {url}")),
     }

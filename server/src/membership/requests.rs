@@ -124,8 +124,8 @@ impl Member {
                     StatusCode::OK | StatusCode::NOT_FOUND | StatusCode::PRECONDITION_FAILED => break answer,
                     StatusCode::INTERNAL_SERVER_ERROR if token.is_none() && self.auth().is_enabled() => {
                         return Err(Status::failed_precondition(
-                            "forebay: a client certificate cannot be passed on to the leader; send the promotion to the \
-                             leader, or log in with --user",
+                            "forebay: a client certificate cannot be passed on to the leader; send the promotion to \
+                             the leader, or log in with --user",
                         ));
                     }
                     _ => tokio::time::sleep(FORWARD_PAUSE).await,
