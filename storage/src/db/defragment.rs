@@ -26,12 +26,18 @@ use super::{
 /// After a crash at any point, `path` has either the old file or the new one. A temporary file may remain, which
 /// [`remove_temporaries`] removes. If it is uncertain which file `path` has after a restart, the old file is poisoned,
 /// because new writes to it might be lost.
-pub(super) fn rewrite(from: &ReadTxn, path: &Path, options: &Options, is_wanted: &dyn Fn() -> bool) -> Result<Writer> {
+pub(super) fn rewrite(
+    from: &ReadTxn,
+    path: &Path,
+    options: &Options,
+    length_max: u64,
+    is_wanted: &dyn Fn() -> bool,
+) -> Result<Writer> {
     let disk = &*options.disk;
     remove_temporaries(disk, path)?;
     reach(Point::DefragOpen);
     let temporary = temporary_path(path);
-    let writer = match write_copy(from, path, &temporary, options, is_wanted) {
+    let writer = match write_copy(from, path, &temporary, options, length_max, is_wanted) {
         Ok(writer) => writer,
         Err(error) => {
             // Report the first error. If the file cannot be removed here, the next start removes it.
@@ -73,13 +79,12 @@ fn write_copy(
     path: &Path,
     temporary: &Path,
     options: &Options,
+    length_max: u64,
     is_wanted: &dyn Fn() -> bool,
 ) -> Result<Writer> {
     // No sync is needed before the copy is complete.
     let lazily = Options { page_size: from.meta.page_size, sync: false, ..options.clone() };
     let file = lock_db(&*options.disk, temporary)?;
-    let free = options.disk.space(directory_of(path)).map_or(u64::MAX, |space| space.free);
-    let length_max = free - LOG_ROOM.min(free / 8);
     let writer = FairMutex::new(Writer { length_max, ..open_writer(file, temporary, path, &lazily, None)? });
     let store = writer.lock().store.clone();
     copy(from, &writer, SyncAhead { store, path, sync: options.sync, is_wanted, copied: 0 })?;
@@ -92,10 +97,6 @@ fn write_copy(
     reach(Point::DefragSynced);
     Ok(writer)
 }
-
-/// The space that a copy leaves free, unless that is more than an eighth. A member goes on writing its log meanwhile,
-/// and stops if that fails.
-const LOG_ROOM: u64 = 8 << 20;
 
 /// The number of bytes to copy before the next sync, and before the next call of `is_wanted`. With a large value, all
 /// other syncs on this disk, such as those of the log, wait for more data to be written.

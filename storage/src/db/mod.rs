@@ -204,17 +204,26 @@ impl Db {
     ///
     /// Writers wait until this is done. Open readers continue on the old file.
     pub fn defragment(&self) -> Result<()> {
-        self.defragment_while(&|| true)
+        self.rewrite(u64::MAX, &|| true)
     }
 
-    /// Like [`Db::defragment`], but stops when `is_wanted` returns false.
+    /// Like [`Db::defragment`], for a running member. It leaves room for the log, and stops when `is_wanted` returns
+    /// false.
     ///
     /// `is_wanted` is called from time to time. After a stop, the database is as it was before.
     pub fn defragment_while(&self, is_wanted: &dyn Fn() -> bool) -> Result<()> {
+        /// The space for the log, unless that is more than an eighth. A member stops if it cannot write its log.
+        const LOG_ROOM: u64 = 8 << 20;
+        let free = self.disk_space().map_or(u64::MAX, |space| space.free);
+        self.rewrite(free - LOG_ROOM.min(free / 8), is_wanted)
+    }
+
+    /// Replaces the file by a copy of at most `length_max` bytes.
+    fn rewrite(&self, length_max: u64, is_wanted: &dyn Fn() -> bool) -> Result<()> {
         let mut writer = self.shared.writer.lock();
         writer.store.check_writable()?;
         let from = ReadTxn::begin(writer.store.clone());
-        *writer = defragment::rewrite(&from, &self.shared.path, &self.shared.options, is_wanted)?;
+        *writer = defragment::rewrite(&from, &self.shared.path, &self.shared.options, length_max, is_wanted)?;
         self.switch_readers(&writer);
         Ok(())
     }

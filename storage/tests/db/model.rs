@@ -526,8 +526,9 @@ fn a_copy_does_not_take_the_last_bytes_of_the_disk() {
     };
     put(b"a");
     disk.report_free(1100 << 10);
-    assert_matches!(db.defragment(), Err(Error::NoSpace { .. }));
+    assert_matches!(db.defragment_while(&|| true), Err(Error::NoSpace { .. }));
+    db.defragment().expect("a stopped member needs no room for its log");
     disk.report_free(1300 << 10);
-    db.defragment().unwrap();
+    db.defragment_while(&|| true).unwrap();
     put(b"b");
 }

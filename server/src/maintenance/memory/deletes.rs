@@ -63,8 +63,12 @@ impl MemoryLimit {
         let mut delete_budget = self.delete_budget.lock();
         delete_budget.renew(reader.compacted_revision(), reader.revision(), Instant::now());
         // The measurement of the keys lags, so deletes in quick succession count as one.
-        if needed > SMALL_BYTES_MAX {
-            self.check_tombstones(needed + delete_budget.recent.iter().sum::<u64>())?;
+        let recent: u64 = delete_budget.recent.iter().sum();
+        if needed > SMALL_BYTES_MAX && recent > 0 && self.check_tombstones(needed + recent).is_err() {
+            return Err(Status::resource_exhausted(
+                "forebay: the memory limit leaves no room for this delete beside those of the last seconds; compact, \
+                 or try again in a few seconds",
+            ));
         }
         if delete_budget.spend(needed, budget) {
             return Ok(());
