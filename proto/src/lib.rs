@@ -69,6 +69,7 @@ mod error;
 pub mod escape;
 pub mod http_error;
 pub mod json;
+pub mod lenient;
 pub mod methods;
 mod nesting;
 pub mod own_keys;
@@ -77,6 +78,7 @@ mod range;
 pub mod rpc;
 pub mod suggest;
 pub mod tap;
+pub mod types;
 pub mod varint;
 
 pub use error::{Error, NEVER_SENT, VERIFY_ONLY_KEY};

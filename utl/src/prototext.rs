@@ -3,57 +3,15 @@
 //! Go writes one or two spaces between fields, at random for each build, so that no program relies on the format. This
 //! module always writes one. Passwords are never printed.
 
-use std::{collections::HashMap, fmt::Write as _, sync::LazyLock};
+use std::fmt::Write as _;
 
-use forebay_proto::{DESCRIPTORS, varint};
-use prost::Message as _;
-use prost_types::{DescriptorProto, EnumDescriptorProto, FileDescriptorSet, field_descriptor_proto::Type};
+use forebay_proto::{
+    types::{Field, TYPES, Type},
+    varint,
+};
 
 /// The maximum depth of nested messages. Every valid transaction is less deep.
 const DEPTH_LIMIT: usize = 300;
-
-struct Field {
-    /// The position in the declaration, which is also the position in the text.
-    index: usize,
-    name: String,
-    kind: Type,
-    /// The full type name, if the field is a message or an enum.
-    of: String,
-}
-
-#[derive(Default)]
-struct Types {
-    messages: HashMap<String, HashMap<u32, Field>>,
-    enums: HashMap<String, HashMap<i32, String>>,
-}
-
-static TYPES: LazyLock<Types> = LazyLock::new(|| {
-    let files = FileDescriptorSet::decode(DESCRIPTORS).expect("invariant: the build script encoded the descriptors");
-    let mut types = Types::default();
-    for file in &files.file {
-        types.declare(file.package(), &file.message_type, &file.enum_type);
-    }
-    types
-});
-
-impl Types {
-    fn declare(&mut self, scope: &str, messages: &[DescriptorProto], enums: &[EnumDescriptorProto]) {
-        for declared in enums {
-            let names = declared.value.iter().map(|value| (value.number(), value.name().to_owned())).collect();
-            self.enums.insert(format!(".{scope}.{}", declared.name()), names);
-        }
-        for message in messages {
-            let fields = (message.field.iter().enumerate())
-                .map(|(index, field)| {
-                    let (name, of) = (field.name().to_owned(), field.type_name().to_owned());
-                    (field.number().unsigned_abs(), Field { index, name, kind: field.r#type(), of })
-                })
-                .collect();
-            self.messages.insert(format!(".{scope}.{}", message.name()), fields);
-            self.declare(&format!("{scope}.{}", message.name()), &message.nested_type, &message.enum_type);
-        }
-    }
-}
 
 /// Formats an encoded message. `of` is its type, such as `etcdserverpb.InternalRaftRequest`. Returns `None` if the
 /// bytes are not such a message.
@@ -70,7 +28,7 @@ fn message(of: &str, mut bytes: &[u8], depth: usize) -> Option<String> {
         let number = u32::try_from(tag >> 3).ok().filter(|number| *number > 0)?;
         let wire = Wire::read(tag & 7, &mut bytes)?;
         match fields.get(&number) {
-            Some(field) => field.print(wire, depth, &mut texts)?,
+            Some(field) => print_field(field, wire, depth, &mut texts)?,
             None => texts.push((usize::MAX, format!("{number}:{}", wire.unknown()))),
         }
     }
@@ -123,41 +81,39 @@ impl<'b> Wire<'b> {
     }
 }
 
-impl Field {
-    fn print(&self, wire: Wire<'_>, depth: usize, texts: &mut Vec<(usize, String)>) -> Option<()> {
-        let mut push = |value: String| texts.push((self.index, format!("{}:{value}", self.name)));
-        match (self.kind, wire) {
-            (Type::Message, Wire::Bytes(bytes)) => push(format!("{{{}}}", message(&self.of, bytes, depth + 1)?)),
-            (Type::String | Type::Bytes, Wire::Bytes(_)) if self.name == "password" => {
-                push("\"<value removed>\"".into());
-            }
-            (Type::String | Type::Bytes, Wire::Bytes(bytes)) => push(quote(bytes)),
-            // A packed repeated field.
-            (_, Wire::Bytes(mut bytes)) => {
-                while !bytes.is_empty() {
-                    push(self.scalar(varint::take(&mut bytes)?)?);
-                }
-            }
-            (_, Wire::Varint(value)) => push(self.scalar(value)?),
-            (Type::Fixed64, Wire::Fixed64(value)) => push(value.to_string()),
-            _ => return None,
+fn print_field(field: &Field, wire: Wire<'_>, depth: usize, texts: &mut Vec<(usize, String)>) -> Option<()> {
+    let mut push = |value: String| texts.push((field.index, format!("{}:{value}", field.name)));
+    match (field.kind, wire) {
+        (Type::Message, Wire::Bytes(bytes)) => push(format!("{{{}}}", message(&field.of, bytes, depth + 1)?)),
+        (Type::String | Type::Bytes, Wire::Bytes(_)) if field.name == "password" => {
+            push("\"<value removed>\"".into());
         }
-        Some(())
-    }
-
-    fn scalar(&self, value: u64) -> Option<String> {
-        Some(match self.kind {
-            Type::Bool => (value != 0).to_string(),
-            Type::Int64 => value.cast_signed().to_string(),
-            Type::Uint64 | Type::Uint32 => value.to_string(),
-            Type::Int32 => (value as i32).to_string(),
-            Type::Enum => {
-                let number = value as i32;
-                TYPES.enums.get(&self.of)?.get(&number).cloned().unwrap_or_else(|| number.to_string())
+        (Type::String | Type::Bytes, Wire::Bytes(bytes)) => push(quote(bytes)),
+        // A packed repeated field.
+        (_, Wire::Bytes(mut bytes)) => {
+            while !bytes.is_empty() {
+                push(scalar(field, varint::take(&mut bytes)?)?);
             }
-            _ => return None,
-        })
+        }
+        (_, Wire::Varint(value)) => push(scalar(field, value)?),
+        (Type::Fixed64, Wire::Fixed64(value)) => push(value.to_string()),
+        _ => return None,
     }
+    Some(())
+}
+
+fn scalar(field: &Field, value: u64) -> Option<String> {
+    Some(match field.kind {
+        Type::Bool => (value != 0).to_string(),
+        Type::Int64 => value.cast_signed().to_string(),
+        Type::Uint64 | Type::Uint32 => value.to_string(),
+        Type::Int32 => (value as i32).to_string(),
+        Type::Enum => {
+            let number = value as i32;
+            TYPES.enums.get(&field.of)?.get(&number).cloned().unwrap_or_else(|| number.to_string())
+        }
+        _ => return None,
+    })
 }
 
 /// Quotes a string or bytes. Readable text is printed as it is, the rest is escaped.
