@@ -13,7 +13,7 @@ use futures::future::Either;
 use prost::Message as _;
 use tonic::{Code, Status};
 
-use self::limits::{check_escaped_names, check_limits};
+use self::limits::check_limits;
 use crate::{
     apply::{ApplyResult, Outcome},
     auth::Caller,
@@ -78,7 +78,7 @@ impl Member {
         let caller = caller.clone();
         Either::Right(Box::pin(async move {
             // etcd reports a request that is too large first.
-            check_limits(&request, &caller, &self.0.auth, self.0.config.max_request_bytes).map_err(|status| *status)?;
+            check_limits(self, &request, &caller).map_err(|status| *status)?;
             // This member may not have applied the entry that clears the alarm, or gives or takes the permission.
             self.linearize(deadline).await?;
             self.check_proposal(&caller, &request)?;
@@ -102,9 +102,7 @@ impl Member {
         let timer = self.0.metrics.request_seconds.start_timer(RequestKind::of(&request));
         let id = self.0.ids.next();
         request.header = Some(caller.header(id));
-        let data = check_limits(&request, caller, &self.0.auth, self.0.config.max_request_bytes)
-            .and_then(|()| check_escaped_names(&request, || self.has_older_members()).map_err(Box::new))
-            .map(|()| Bytes::from(request.encode_to_vec()));
+        let data = check_limits(self, &request, caller).map(|()| Bytes::from(request.encode_to_vec()));
         let is_priority = self.0.config.priority_request && request.lease_revoke.is_some();
         // Quotas apply only to puts and transactions. The leader's own proposals, which have a `term`, are neither.
         let within_quotas = self.0.quotas.applies_to(&request).then(|| Box::new(request));

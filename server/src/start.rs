@@ -127,12 +127,14 @@ async fn start_from_files(
         Some(_) => bootstrap::replan(&config),
         None => {
             let plan = bootstrap::plan(&config, &client, &peer_ports.ports).await?;
-            let unused = config.default_wal_path();
-            if !plan.can_use_db(&state) && wal::written_at(&unused).is_some() {
-                return Err(StartError::LogInDataDir { log: config.wal_path(), unused });
-            }
-            if !config.force_new_cluster && !plan.can_use_db(&state) {
-                return Err(StartError::MissingLog { log: config.wal_path(), db: db.path().to_owned() });
+            if !plan.can_use_db(&state) {
+                let (log, unused) = (config.wal_path(), config.default_wal_path());
+                if wal::written_at(&unused).is_some() {
+                    return Err(StartError::LogInDataDir { log, unused });
+                }
+                if !config.force_new_cluster {
+                    return Err(StartError::MissingLog { log, db: db.path().to_owned() });
+                }
             }
             Some(if config.force_new_cluster { plan.avoiding(&state.membership.removed) } else { plan })
         }

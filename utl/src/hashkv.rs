@@ -40,9 +40,8 @@ pub fn hash_file(path: &Path, revision: i64, wait: Duration) -> Result<HashKv> {
 /// Hashes the history that a read transaction sees. Takes memory for each key that has versions at or before the last
 /// compaction.
 pub fn hash(txn: &ReadTxn, path: &Path, revision: i64) -> Result<HashKv> {
-    let (scheduled, finished) = schema::read_compactions(txn).map_err(Error::schema(path))?;
-    let compacted = scheduled.max(finished);
-    let last = last_revision(txn)?.max(compacted.unwrap_or(0)).max(1);
+    let (last, compacted) = revisions(txn, path)?;
+    let last = last.max(1);
     let revision = if revision == 0 { last } else { revision };
     if revision > last {
         return Err(Error::refused_with(
@@ -71,6 +70,14 @@ pub fn hash(txn: &ReadTxn, path: &Path, revision: i64) -> Result<HashKv> {
         })?;
     }
     Ok(HashKv { hash, revision, compact_revision: compacted.unwrap_or(-1) })
+}
+
+/// The revision of a file, and that of its last compaction. The compaction may have removed the last revision, as it
+/// does with a deletion in etcd before 3.5.16.
+pub(crate) fn revisions(txn: &ReadTxn, path: &Path) -> Result<(i64, Option<i64>)> {
+    let (scheduled, finished) = schema::read_compactions(txn).map_err(Error::schema(path))?;
+    let compacted = scheduled.max(finished);
+    Ok((last_revision(txn)?.max(compacted.unwrap_or(0)), compacted))
 }
 
 /// The last revision in bucket `key`; 0 if the bucket is empty.

@@ -150,9 +150,7 @@ impl Restore {
 
     /// Changes the db file to that of a member of the new cluster, in one commit. Returns its last revision.
     fn rewrite(&self, db: &Db, cluster: &Cluster) -> Result<i64> {
-        // etcd before 3.5.16 also compacts the last revision away if that is a deletion.
-        let (scheduled, finished) = schema::read_compactions(&db.begin_read()).map_err(Error::schema(db.path()))?;
-        let mut revision = hashkv::last_revision(&db.begin_read())?.max(scheduled.max(finished).unwrap_or(0));
+        let (mut revision, _) = hashkv::revisions(&db.begin_read(), db.path())?;
         let mut txn = db.begin_write()?;
         schema::create(&mut txn)?;
         for bucket in [MEMBERS, MEMBERS_REMOVED] {

@@ -134,6 +134,11 @@ impl Interval {
         self.queued += other.queued;
     }
 
+    fn count_failure(&mut self, series: &str, failure: Failure) {
+        self.bystander_failed += u64::from(series == BYSTANDER);
+        self.count_failures(failure, 1);
+    }
+
     fn count_failures(&mut self, failure: Failure, count: u64) {
         let is_known = self.failures.len() < FAILURES || self.failures.contains_key(&failure);
         let failure = if is_known { failure } else { Failure { text: "(and other texts)".to_owned(), ..failure } };
@@ -233,10 +238,7 @@ impl Meter {
 
     /// Records a failed operation.
     pub fn fail(&self, client: usize, series: &str, failure: Failure) {
-        self.stripe(client, |stripe| {
-            stripe.rest.bystander_failed += u64::from(series == BYSTANDER);
-            stripe.rest.count_failures(failure, 1);
-        });
+        self.stripe(client, |stripe| stripe.rest.count_failure(series, failure));
     }
 
     /// Records an operation that timed out. Its age counts as its latency: percentiles of successful operations alone
@@ -245,8 +247,7 @@ impl Meter {
         self.record(client, series, age);
         self.stripe(client, |stripe| {
             *stripe.rest.given_up.entry(series.to_owned()).or_default() += 1;
-            stripe.rest.bystander_failed += u64::from(series == BYSTANDER);
-            stripe.rest.count_failures(failure, 1);
+            stripe.rest.count_failure(series, failure);
         });
     }
 

@@ -11,7 +11,10 @@ use forebay_storage::db::{VALUE_MAX, check_name_len};
 use prost::Message as _;
 use tonic::Status;
 
-use crate::auth::{Auth, Caller, check_permission};
+use crate::{
+    auth::{Auth, Caller, check_permission},
+    member::Member,
+};
 
 /// The maximum size of a stored user or role. It grows with every grant, and many grants may be in progress at once. So
 /// this limit is well below the maximum size of a value in the db file.
@@ -21,18 +24,18 @@ const RECORD_BYTES_MAX: usize = VALUE_MAX / 4;
 ///
 /// Every member applies every entry of the log, and applies it again after a restart. An entry that cannot be stored
 /// would stop all members permanently. So the member that receives such a request refuses it.
-pub(super) fn check_limits(
-    request: &InternalRaftRequest,
-    caller: &Caller,
-    auth: &Auth,
-    max_request_bytes: usize,
-) -> Result<(), Box<Status>> {
-    if request.encoded_len() > max_request_bytes {
+pub(super) fn check_limits(member: &Member, request: &InternalRaftRequest, caller: &Caller) -> Result<(), Box<Status>> {
+    let auth = member.auth();
+    if request.encoded_len() > member.config().max_request_bytes {
         return Err(Box::new(Error::RequestTooLarge.into()));
     }
     let checked = match request {
         // These are checked first, because nearly all requests are of these kinds.
         InternalRaftRequest { put: Some(_), .. } | InternalRaftRequest { txn: Some(_), .. } => Ok(()),
+        _ if has_refused_name(member, request) => Err(Status::invalid_argument(
+            "forebay: this name stands for one that is not UTF-8; it can only be deleted, through an etcd member or \
+             once all members are Forebay's",
+        )),
         InternalRaftRequest { auth_user_add: Some(add), .. } => check_name("user", &add.name),
         InternalRaftRequest { auth_role_add: Some(add), .. } => check_name("role", &add.name),
         InternalRaftRequest { auth_user_grant_role: Some(grant), .. } => {
@@ -45,14 +48,11 @@ pub(super) fn check_limits(
     checked.map_err(Box::new)
 }
 
-/// Refuses names that stand for bytes that are not UTF-8, because etcd would take them for other names. Such a user or
-/// role may only be read, and be deleted once there are no older members.
-pub(super) fn check_escaped_names(
-    request: &InternalRaftRequest,
-    has_older_members: impl FnOnce() -> bool,
-) -> Result<(), Status> {
+/// Returns true if a name stands for bytes that are not UTF-8, because etcd would take it for another name. Such a user
+/// or role may only be read, and be deleted once there are no older members.
+fn has_refused_name(member: &Member, request: &InternalRaftRequest) -> bool {
     use InternalRaftRequest as R;
-    let is_refused = match request {
+    match request {
         R { authenticate: Some(login), .. } => is_escaped(&login.name),
         R { auth_user_add: Some(add), .. } => is_escaped(&add.name),
         R { auth_user_change_password: Some(change), .. } => is_escaped(&change.name),
@@ -61,17 +61,10 @@ pub(super) fn check_escaped_names(
         R { auth_role_add: Some(add), .. } => is_escaped(&add.name),
         R { auth_role_grant_permission: Some(grant), .. } => is_escaped(&grant.name),
         R { auth_role_revoke_permission: Some(revoke), .. } => is_escaped(&revoke.role),
-        R { auth_user_delete: Some(delete), .. } => is_escaped(&delete.name) && has_older_members(),
-        R { auth_role_delete: Some(delete), .. } => is_escaped(&delete.role) && has_older_members(),
+        R { auth_user_delete: Some(delete), .. } => is_escaped(&delete.name) && member.has_older_members(),
+        R { auth_role_delete: Some(delete), .. } => is_escaped(&delete.role) && member.has_older_members(),
         _ => false,
-    };
-    if !is_refused {
-        return Ok(());
     }
-    Err(Status::invalid_argument(
-        "forebay: this name stands for one that is not UTF-8; it can only be deleted, through an etcd member or once \
-         all members are Forebay's",
-    ))
 }
 
 fn check_name(kind: &str, name: &str) -> Result<(), Status> {

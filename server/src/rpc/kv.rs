@@ -8,7 +8,6 @@ use forebay_edge::{
     trace,
 };
 use forebay_keyspace::{
-    Snapshot,
     check::{self, RangeStreamError},
     cold::{ReadError, ValueError},
     eval::{self, RangeChunk, RangeChunks, RangeResult, Response as _, TxnResult},
@@ -23,10 +22,12 @@ use http::request::Parts;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
 
-use super::{delete_room, learner_refusal, rights};
+use super::{
+    delete_room, learner_refusal, rights,
+    stored_values::{self, off_thread},
+};
 use crate::{
     apply::{OperationCounts, Outcome, describe},
-    auth::Caller,
     maintenance::alarms::{put_cost, txn_cost},
     member::{Deadline, Member, task_failed},
     metrics::{RequestKind, RequestTimer},
@@ -242,7 +243,7 @@ pub(super) async fn put(member: &Member, request: Request) -> Result<Response, S
     let caller = member.caller(&parts, deadline).await?;
     if put.ignore_value {
         let op = RequestOp { request: Some(request_op::Request::RequestPut(put.clone())) };
-        prepare_stored_values(member, &caller, &TxnRequest { success: vec![op], ..Default::default() }).await?;
+        stored_values::prepare(member, &caller, &TxnRequest { success: vec![op], ..Default::default() }).await?;
     }
     let request = InternalRaftRequest { put: Some(put), ..Default::default() };
     let Outcome::Put(result) = member.propose(&caller, request, deadline).await? else {
@@ -283,7 +284,7 @@ pub(super) async fn txn(member: &Member, request: Request) -> Result<Response, S
     }
     let caller = member.caller(&parts, deadline).await?;
     delete_room::check(member, &caller, txn_operations(&txn).filter_map(as_delete), deadline).await?;
-    prepare_stored_values(member, &caller, &txn).await?;
+    stored_values::prepare(member, &caller, &txn).await?;
     let is_wrapped = member.has_older_members() && release_differences::may_diverge(&txn);
     let txn = if is_wrapped { release_differences::wrap(txn) } else { txn };
     let request = InternalRaftRequest { txn: Some(txn), ..Default::default() };
@@ -301,77 +302,6 @@ fn as_delete(request: &request_op::Request) -> Option<&DeleteRangeRequest> {
         request_op::Request::RequestDeleteRange(delete) => Some(delete),
         _ => None,
     }
-}
-
-/// Prepares a write that depends on stored values, before it is proposed.
-async fn prepare_stored_values(member: &Member, caller: &Caller, txn: &TxnRequest) -> Result<(), Status> {
-    let is_allowed = || member.auth().authorize(caller, |rights| rights.txn(txn, &member.0.lessor)).is_ok();
-    if !(eval::depends_on_values(txn) && is_allowed()) {
-        return Ok(());
-    }
-    match member.reader().view().evaluate(|snapshot| Ok(kept_bytes(snapshot, txn)))? {
-        0 => {}
-        bytes => {
-            check_kept_memory(member, bytes)?;
-            member.check_disk_space(bytes).await?;
-        }
-    }
-    if member.reader().has_cold_values() { read_cold_values(member, txn).await } else { Ok(()) }
-}
-
-/// The size of the objects that puts with `ignore_value` store once more, in the larger branch.
-fn kept_bytes(snapshot: &Snapshot<'_>, txn: &TxnRequest) -> u64 {
-    let of_operation = |op: &RequestOp| match &op.request {
-        Some(request_op::Request::RequestPut(put)) if put.ignore_value => {
-            snapshot.get(&put.key, snapshot.revision()).map_or(0, |version| version.size())
-        }
-        Some(request_op::Request::RequestTxn(nested)) => kept_bytes(snapshot, nested),
-        _ => 0,
-    };
-    u64::max(txn.success.iter().map(of_operation).sum(), txn.failure.iter().map(of_operation).sum())
-}
-
-/// Fails if memory is short for [`kept_bytes`]. Apply holds them twice: as they were read, and in the new versions.
-fn check_kept_memory(member: &Member, bytes: u64) -> Result<(), Status> {
-    member.memory().check_response(usize::try_from(2 * bytes).unwrap_or(usize::MAX)).map_err(|_| {
-        Status::resource_exhausted(format!(
-            "forebay: the puts with ignore_value store {} MiB again, which the memory limit does not leave; send \
-             fewer at a time",
-            bytes.div_ceil(1 << 20)
-        ))
-    })
-}
-
-/// Reads the cold values on which a write depends.
-///
-/// Apply reads them again, but then from the page cache, so other writes do not wait for the disk. And a value that
-/// this member cannot read fails only the request; in apply, it stops the member.
-async fn read_cold_values(member: &Member, txn: &TxnRequest) -> Result<(), Status> {
-    let (reader, owned) = (member.reader().clone(), txn.clone());
-    let dry_run = move || reader.evaluate_loading(|snapshot| eval::dry_run(snapshot, &owned));
-    match off_thread(member, txn, None, dry_run).await? {
-        Err(ReadError::Value(error)) => Err(range::value_error_status(error)),
-        // Only apply decides about the request, because the state may change until then.
-        Ok(()) | Err(ReadError::Refused(_)) => Ok(()),
-    }
-}
-
-/// Runs the evaluation of a txn on another thread, because its parts together may take long even if each is quick.
-/// `keys` is from [`range::txn_blocking_keys`].
-async fn off_thread<T: Send + 'static>(
-    member: &Member,
-    txn: &TxnRequest,
-    keys: Option<u64>,
-    evaluate: impl FnOnce() -> T + Send + 'static,
-) -> Result<T, Status> {
-    let evaluated = if keys.is_some() || eval::compares_value_ranges(txn) {
-        range::evaluate_blocking(keys.unwrap_or(0), evaluate).await
-    } else if member.reader().has_cold_values() && eval::depends_on_values(txn) {
-        disk_threads::spawn(evaluate).await
-    } else {
-        tokio::task::spawn_blocking(evaluate).await
-    };
-    evaluated.map_err(task_failed)
 }
 
 async fn read(member: &Member, parts: &Parts, txn: TxnRequest, deadline: Deadline) -> Result<Response, Status> {

@@ -18,6 +18,7 @@ mod observe;
 mod quotas;
 mod reflection;
 mod rights;
+mod stored_values;
 mod waiting_key;
 mod watch;
 

@@ -9,6 +9,7 @@ mod cluster_faults;
 mod cluster_version;
 mod concurrency;
 mod damaged_files;
+mod data_dirs;
 mod defragmentation;
 mod disk;
 mod disk_faults;
