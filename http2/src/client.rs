@@ -337,7 +337,6 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             WireEvent::Data { stream, data, len, is_last } => self.on_data(stream, data, len, is_last),
             WireEvent::Reset { stream, reason } => {
                 let end = match (self.stream(stream), reason) {
-                    (_, Reason::REFUSED_STREAM) => Error::Refused,
                     // A server that has sent its response may stop an upload in this way.
                     (Some(open), Reason::NO_ERROR) if open.has_response_head => return self.remove(stream, Ok(())),
                     _ => Error::Reset(reason),

@@ -41,7 +41,7 @@ pub enum Error {
     /// The connection accepts no more requests. This request was not sent.
     #[error("the connection accepts no more requests")]
     Unsent,
-    /// The peer reports that it has not started to process the request.
+    /// The peer's GOAWAY frame says that it has not started to process the request.
     #[error("the peer refused the stream before processing the request")]
     Refused,
     /// The peer has reset the stream.

@@ -221,6 +221,11 @@ pub const STATUS: &str = "/etcdserverpb.Maintenance/Status";
 pub const HEALTH_CHECK: &str = "/grpc.health.v1.Health/Check";
 
 impl Method {
+    /// Returns true if a call may be sent again although it may have been carried out.
+    pub fn is_repeatable(&self) -> bool {
+        self.effect != Effect::Mutation || self.rpc.is_harmless_mutation()
+    }
+
     /// The row of a path, or [`OTHER`].
     pub fn find(path: &str) -> &'static Method {
         // The most frequent methods stand first, and most others differ in length.

@@ -214,8 +214,7 @@ impl Pool {
                     bad_gateways += 1;
                     let is_affordable =
                         || bad_gateways < BAD_GATEWAYS_MAX && (is_own_call() || pool.retry_budget.spend());
-                    let is_repeatable = method.effect != Effect::Mutation || method.rpc.is_harmless_mutation();
-                    if !is_repeatable || !upload.rewind() || !is_affordable() {
+                    if !method.is_repeatable() || !upload.rewind() || !is_affordable() {
                         return Err(CallFailure::Refused(status));
                     }
                     failure = Some(CallFailure::Refused(status));

@@ -41,6 +41,7 @@ async fn b41_a_mutation_whose_stream_breaks_is_never_sent_again() {
     let breaks = [
         FakeAction::Reset(Reason::INTERNAL_ERROR),
         FakeAction::Reset(Reason::CANCEL),
+        FakeAction::Reset(Reason::REFUSED_STREAM),
         FakeAction::ResetAfter("half", Reason::INTERNAL_ERROR),
         FakeAction::Drop,
         FakeAction::NoTrailers("no end"),
@@ -55,10 +56,10 @@ async fn b41_a_mutation_whose_stream_breaks_is_never_sent_again() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_mutation_that_was_refused_unprocessed_goes_elsewhere() {
+async fn a_read_whose_stream_was_refused_goes_elsewhere() {
     let setup = Setup::new(2).await;
     setup.fakes.iter().for_each(|fake| _ = fake.then(FakeAction::Reset(Reason::REFUSED_STREAM)));
-    let answer = call(&setup.gateway.api(), request(PUT, "p")).await;
+    let answer = call(&setup.gateway.api(), request(RANGE, "p")).await;
     assert_eq!(answer.status().0, 0);
     assert_eq!(setup.metric("forebay_gateway_upstream_retries_total", &[("reason", "refused")]), 2.0);
     for fake in &setup.fakes {

@@ -102,6 +102,21 @@ async fn the_streams_of_clients_leave_a_member_without_a_leader_but_not_for_a_le
 }
 
 #[tokio::test(start_paused = true)]
+async fn an_observer_leaves_a_member_without_a_leader_and_a_lock_stays() {
+    for (path, leaves) in [("/v3electionpb.Election/Observe", true), ("/v3lockpb.Lock/Lock", false)] {
+        let setup = Setup::new(2).await;
+        setup.fakes.iter().for_each(|fake| _ = fake.then(FakeAction::StallAfterHead));
+        let api = setup.gateway.api();
+        let waiting = tokio::spawn(async move { call(&api, request(path, "")).await });
+        sleep(Duration::from_secs(10)).await;
+        let asked = setup.fakes.iter().find(|fake| !fake.received().is_empty()).expect("one has the call");
+        asked.set_status(|status| status.leader = 0);
+        let ended = timeout(Duration::from_secs(10), waiting).await.ok();
+        assert_eq!(ended.map(|answer| answer.unwrap().status().0), leaves.then_some(14), "{path}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_member_without_a_leader_attracts_no_streams_by_being_busy() {
     let (setup, writer, mut watch, fakes) = watch_at_one_of_two().await;
     fakes.iter().for_each(|fake| fake.set_status(|status| status.leader = 0));

@@ -11,10 +11,10 @@ use std::{
 use bytes::Bytes;
 use forebay_edge::{Body, BoxError, Response, grpc};
 use forebay_http2::{
-    Error,
+    Error, Reason,
     client::{self, UploadSender},
 };
-use forebay_proto::methods::{Effect, Method, Scope};
+use forebay_proto::methods::{Effect, Method, Rpc, Scope};
 use futures::{FutureExt as _, future::BoxFuture};
 use http::request;
 use http_body::Frame;
@@ -112,7 +112,7 @@ pub(crate) async fn exchange(
         if has_to_move(&mut move_signal, cx) {
             return Poll::Ready(Err(ExchangeError::Lost(MOVED.into())));
         }
-        Pin::new(&mut response).poll(cx).map_err(|error| classify(connection, error))
+        Pin::new(&mut response).poll(cx).map_err(|error| classify(connection, method, error))
     })
     .await;
     let response = match answered {
@@ -174,12 +174,14 @@ fn move_signal(
     method: &Method,
     own: Option<&OwnStream>,
 ) -> Option<BoxFuture<'static, ()>> {
-    if method.rpc.waits_for_clients() {
+    let is_observer = method.rpc == Rpc::Observe;
+    if method.rpc.waits_for_clients() && !is_observer {
+        // A lock or a campaign would lose its place in the queue.
         let connection = Arc::clone(connection);
         return Some(async move { connection.closing().await }.boxed());
     }
     let Some(OwnStream(scope)) = own else {
-        return (method.effect == Effect::Stream).then(|| {
+        return (method.effect == Effect::Stream || is_observer).then(|| {
             let (moved, connection) = (connection.endpoint.liveness.add_client_stream(), Arc::clone(connection));
             let either = async move {
                 tokio::select! {
@@ -214,13 +216,16 @@ fn has_to_move(move_signal: &mut Option<BoxFuture<'static, ()>>, cx: &mut Contex
 }
 
 /// Finds out from an HTTP/2 error whether the call may be sent elsewhere.
-fn classify(connection: &Connection, error: Error) -> ExchangeError {
+fn classify(connection: &Connection, method: &Method, error: Error) -> ExchangeError {
     if connection.sender.is_closed() {
         connection.retire();
     }
     match error {
         Error::Unsent => ExchangeError::Unsent,
         Error::Refused => ExchangeError::Refused,
+        // This code should mean that the call was not processed. But HAProxy also sends it if a member ends after it
+        // has received the call.
+        Error::Reset(Reason::REFUSED_STREAM) if method.is_repeatable() => ExchangeError::Refused,
         Error::Reset(_) | Error::Broken(_) => ExchangeError::Lost(error.into()),
     }
 }
