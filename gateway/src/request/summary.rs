@@ -283,7 +283,8 @@ fn scan_range(message: &Bytes, range: &[u8]) -> Option<(KeyRange, RangeSummary)>
     // If a request names a sort target but no order, etcd sorts ascending. Sorted by key, this is the order of the
     // store.
     summary.plain = order == 0 && target == 0 && filters == 0;
-    summary.is_scanned = (filters != 0 || (order != 0 && target != 0)) && !summary.count_only;
+    let is_sorted = order == SortOrder::Descend as u64 || (order != 0 && target != 0);
+    summary.is_scanned = (filters != 0 || is_sorted) && !summary.count_only;
     Some((KeyRange::new(key, end), summary))
 }
 

@@ -283,13 +283,18 @@ async fn a_sorted_range_corrects_the_count_of_an_earlier_list() {
 #[tokio::test(start_paused = true)]
 async fn a_sorted_range_with_a_limit_has_the_load_of_the_whole_range() {
     use pb::range_request::{SortOrder, SortTarget};
-    for (order, passed) in [(SortOrder::None, 20), (SortOrder::Descend, 4)] {
+    let cases = [
+        (SortOrder::None, SortTarget::Mod, 20),
+        (SortOrder::Descend, SortTarget::Mod, 4),
+        (SortOrder::Descend, SortTarget::Key, 4),
+    ];
+    for (order, target, passed) in cases {
         let setup = limited_to("{load: 10KiB/s, loadBurst: 350KiB}", None);
         let range = pb::RangeRequest {
             range_end: "/q0".into(),
             limit: 1,
             sort_order: order.into(),
-            sort_target: SortTarget::Mod.into(),
+            sort_target: target.into(),
             ..get("/q/")
         };
         let first_page = pb::RangeRequest { range_end: "/q0".into(), limit: 1, ..get("/q/") };
@@ -298,6 +303,6 @@ async fn a_sorted_range_with_a_limit_has_the_load_of_the_whole_range() {
         for _ in 0..20 {
             answered += usize::from(setup.range(&range, None).await.is_ok());
         }
-        assert_eq!(answered, passed, "{order:?}");
+        assert_eq!(answered, passed, "{order:?} {target:?}");
     }
 }
