@@ -86,13 +86,13 @@ impl RequestMemory {
     }
 
     /// The same memory, for a response whose messages are converted to JSON one at a time.
-    pub(crate) fn for_json(&self) -> RequestMemory {
+    pub fn for_json(&self) -> RequestMemory {
         RequestMemory { factor: JSON_FACTOR, ..self.clone() }
     }
 
     /// The same memory, for a response that is collected before it is sent. All permits are kept until the result of
     /// [`RequestMemory::kept`] is dropped.
-    pub(crate) fn collecting(&self) -> RequestMemory {
+    pub fn collecting(&self) -> RequestMemory {
         RequestMemory { kept: Some(Arc::default()), ..self.clone() }
     }
 

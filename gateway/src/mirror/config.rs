@@ -18,7 +18,8 @@ pub struct MirrorConfig {
     /// Approximate memory limit for the mirror, including its history. If it is too small, the upstream must answer
     /// everything.
     pub max_bytes: u64,
-    /// The memory that the whole process may use. A watcher is cancelled if its message would exceed this.
+    /// The memory that the whole process may use. A watcher is cancelled, and a list in JSON is refused, if its
+    /// message would exceed this.
     pub process_bytes_max: u64,
     /// The memory for gets that wait for the upstream; further ones are passed on. Lists have as much again, and
     /// further ones are refused.

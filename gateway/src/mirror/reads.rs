@@ -22,7 +22,7 @@ use std::{sync::Arc, time::Duration};
 use forebay_edge::{Response, grpc, listener::RequestMemory, trace};
 use forebay_keyspace::{
     RecordForm, check,
-    eval::{RangeResult, ResultChunks},
+    eval::{RangeResult, Response as _, ResultChunks},
     mirror::{MirrorReadError, MirrorReader},
 };
 use forebay_proto::{
@@ -138,6 +138,12 @@ pub(super) async fn range(
         && state.caller.upstream().lists_keys_with_leases()
     {
         result.form = RecordForm::WithoutValue;
+    }
+    if let Ok(EvaluatedRange::Whole(result)) = &result
+        && memory.is_collecting()
+        && let Err(error) = state.check_memory(memory.needed_for(result.encoded_len(&header(state))))
+    {
+        return Ok(ReadOutcome::answered(grpc::refuse(range::value_error_status(error))));
     }
     Ok(match result {
         Ok(EvaluatedRange::Whole(result)) if result.cold.is_some() => {

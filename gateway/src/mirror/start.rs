@@ -19,7 +19,6 @@ pub(crate) struct ActiveMirror {
     pub(super) max_message: usize,
     pub(super) max_request: usize,
     pub(super) progress_interval: Duration,
-    pub(super) process_bytes_max: u64,
     /// Dropping the mirror aborts these tasks.
     _tasks: JoinSet<()>,
 }
@@ -44,7 +43,7 @@ impl ActiveMirror {
             tasks.spawn(Arc::clone(&authorizer).run(Arc::clone(&state)));
         }
         tasks.spawn(async move { leader.follow().await });
-        let MirrorConfig { max_request_bytes: max_request, progress_interval, process_bytes_max, .. } = *config;
+        let MirrorConfig { max_request_bytes: max_request, progress_interval, .. } = *config;
         let reported_to = Arc::clone(&state);
         let on_rollback = move |rollback| reported_to.report_rollback(rollback);
         Arc::new(ActiveMirror {
@@ -55,7 +54,6 @@ impl ActiveMirror {
             max_message,
             max_request,
             progress_interval,
-            process_bytes_max,
             _tasks: tasks,
         })
     }

@@ -10,7 +10,9 @@ use std::{
 };
 
 use arc_swap::ArcSwapOption;
+use forebay_edge::process_memory::resident;
 use forebay_keyspace::{
+    cold::ValueError,
     mirror::MirrorReader,
     watch::{Hub, HubStats},
 };
@@ -39,6 +41,9 @@ const JUST_OUTDATED: Duration = Duration::from_secs(10);
 /// included.
 pub(super) const STALENESS_MAX: Duration = Duration::from_secs(1);
 
+/// A message that needs more memory than this is written only if the process has room for it.
+const UNCHECKED_BYTES_MAX: usize = 16 << 20;
+
 /// The shared state of one mirror.
 pub(super) struct MirrorState {
     pub(super) caller: UpstreamCaller,
@@ -52,6 +57,8 @@ pub(super) struct MirrorState {
     pub(super) metrics: MirrorMetrics,
     /// See [`MirrorConfig::has_common_name`].
     has_common_name: bool,
+    /// See [`MirrorConfig::process_bytes_max`].
+    process_bytes_max: u64,
     /// The mirror, while it may serve requests.
     serving: ArcSwapOption<ServingMirror>,
     /// The last rollback of the upstream, until the feed has handled it.
@@ -125,6 +132,7 @@ impl MirrorState {
                 room_for_gets: Semaphore::new(config.waiting_bytes_max >> 10),
                 room_for_lists: Semaphore::new(config.waiting_bytes_max >> 10),
                 has_common_name: config.has_common_name,
+                process_bytes_max: config.process_bytes_max,
                 rechecks_watches: config.rechecks_watches,
                 serving: ArcSwapOption::empty(),
                 rollback: watch::Sender::new(None),
@@ -139,6 +147,16 @@ impl MirrorState {
                 token_accepted_at: Mutex::new(None),
             }
         })
+    }
+
+    /// Fails if the process has no room for a message that needs this many bytes at once.
+    pub(super) fn check_memory(&self, needed: usize) -> Result<(), ValueError> {
+        if needed <= UNCHECKED_BYTES_MAX {
+            return Ok(());
+        }
+        let left = self.process_bytes_max.saturating_sub(resident().unwrap_or(0));
+        let limit = usize::try_from(left).unwrap_or(usize::MAX).max(UNCHECKED_BYTES_MAX);
+        if needed <= limit { Ok(()) } else { Err(ValueError::NoMemory { needed, limit }) }
     }
 
     /// Returns the mirror if it may serve requests now.

@@ -19,7 +19,6 @@ use std::{
 use forebay_edge::{
     Request, Response,
     listener::{MemoryPermit, RequestMemory},
-    process_memory::resident,
 };
 use forebay_keyspace::{
     cold::ValueError,
@@ -48,8 +47,6 @@ use crate::{
 
 /// How long a progress request waits for a mirror that lags. After that, it gets no response.
 const LAG_MAX: Duration = Duration::from_secs(1);
-/// A message that needs more memory than this is written only if the process has room for it.
-const UNCHECKED_BYTES_MAX: usize = 16 << 20;
 /// Pause before the upstream is asked again whether a watcher may be created.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 /// How long the first watcher of a stream waits for an upstream that does not answer. Then the stream ends, so that the
@@ -80,9 +77,7 @@ pub(super) fn serve(mirror: &ActiveMirror, serving: Arc<ServingMirror>, request:
     };
     let memory = RequestMemory::of(request.extensions());
     let (state, authorization) = (Arc::clone(&mirror.state), Arc::new(authorization));
-    let process_bytes_max = mirror.process_bytes_max;
-    let source =
-        MirroredWatch { state, serving, authorization, memory, process_bytes_max, awaited: OnceLock::new(), stream };
+    let source = MirroredWatch { state, serving, authorization, memory, awaited: OnceLock::new(), stream };
     watches.serve(request, Arc::new(source), ended.boxed())
 }
 
@@ -92,7 +87,6 @@ struct MirroredWatch {
     serving: Arc<ServingMirror>,
     authorization: Arc<StreamAuthorization>,
     memory: RequestMemory,
-    process_bytes_max: u64,
     /// The revision that the stream's private watches should report soon. Few streams have any.
     awaited: OnceLock<watch::Sender<i64>>,
     stream: Arc<StreamControl>,
@@ -131,12 +125,7 @@ impl WatchSource for MirroredWatch {
     }
 
     fn check_memory(&self, needed: usize) -> Result<(), ValueError> {
-        if needed <= UNCHECKED_BYTES_MAX {
-            return Ok(());
-        }
-        let left = self.process_bytes_max.saturating_sub(resident().unwrap_or(0));
-        let limit = usize::try_from(left).unwrap_or(usize::MAX).max(UNCHECKED_BYTES_MAX);
-        if needed <= limit { Ok(()) } else { Err(ValueError::NoMemory { needed, limit }) }
+        self.state.check_memory(needed)
     }
 
     fn created(&self, id: Option<i64>) {

@@ -71,6 +71,23 @@ impl ChunkSize {
         ChunkSize { target_bytes, limit }
     }
 
+    /// Returns how many of these keys the next chunk has. If cold values cut it short, that is the new limit.
+    fn take(&mut self, kvs: &[Version], is_cold: bool) -> usize {
+        let kvs = &kvs[..self.limit.min(kvs.len())];
+        let mut bytes = 0;
+        let is_full = |version: &Version| {
+            bytes += version.record_len();
+            bytes >= COLD_BYTES_MAX
+        };
+        match is_cold.then(|| kvs.iter().position(is_full)).flatten() {
+            Some(last) if last + 1 < kvs.len() => {
+                self.limit = last + 1;
+                self.limit
+            }
+            _ => kvs.len(),
+        }
+    }
+
     /// Adapts the limit after a chunk of this size, if more chunks follow.
     fn sent(&mut self, bytes: usize) {
         self.limit = match bytes {
@@ -151,18 +168,9 @@ impl RangeChunks {
             let cold = snapshot.cold_values(&selection.kvs, if is_by_value { RecordForm::Full } else { self.form });
             Ok((selection, cold))
         })?;
-        if cold.is_some() {
-            let mut bytes = 0;
-            let is_full = |version: &Version| {
-                bytes += version.record_len();
-                bytes >= COLD_BYTES_MAX
-            };
-            let count = selection.kvs.iter().position(is_full).map_or(usize::MAX, |last| last + 1);
-            if count < selection.kvs.len() {
-                (selection.more, self.pace.limit) = (true, count);
-                selection.kvs.truncate(count);
-            }
-        }
+        let count = self.pace.take(&selection.kvs, cold.is_some());
+        selection.more |= count < selection.kvs.len();
+        selection.kvs.truncate(count);
         if let Some(cold) = cold.take_if(|_| self.request.sort_target() == SortTarget::Value) {
             cold.load(&mut selection.kvs)?;
         }
@@ -227,16 +235,18 @@ impl ResultChunks {
     /// Splits `result` into chunks. The result must come from the request that [`as_range`] returns for `request`.
     pub(crate) fn new(mut result: RangeResult, request: &RangeRequest, target_bytes: usize) -> ResultChunks {
         let kvs = std::mem::take(&mut result.kvs);
-        let form = form(request);
+        let (form, is_cold) = (form(request), result.cold.is_some());
         let (mut rest, mut pace) = (&kvs[..], ChunkSize::new(request, target_bytes));
         let (mut before, mut largest_two) = (0, 0);
         while !rest.is_empty() {
-            let (chunk, behind) = rest.split_at(pace.limit.min(rest.len()));
+            let (chunk, behind) = rest.split_at(pace.take(rest, is_cold));
             let bytes = kvs_len(chunk, form);
             largest_two = largest_two.max(before + bytes);
             pace.sent(bytes);
             (before, rest) = (bytes, behind);
         }
+        // Loaded values are in memory twice: as values, and in their message.
+        let largest_two = if is_cold { 2 * largest_two } else { largest_two };
         let rest = Some(RangeResult { form, ..result });
         let (pace, request) = (ChunkSize::new(request, target_bytes), request.clone());
         ResultChunks { kvs: kvs.into_iter(), largest_two, rest, pace, request }
@@ -258,7 +268,8 @@ impl Iterator for ResultChunks {
 
     fn next(&mut self) -> Option<RangeChunk> {
         let (form, cold) = self.rest.as_ref().map(|rest| (rest.form, rest.cold.clone()))?;
-        let mut kvs: Vec<Version> = self.kvs.by_ref().take(self.pace.limit).collect();
+        let count = self.pace.take(self.kvs.as_slice(), cold.is_some());
+        let mut kvs: Vec<Version> = self.kvs.by_ref().take(count).collect();
         sort_without_order(&self.request, &mut kvs);
         if self.kvs.len() == 0 {
             return self.rest.take().map(|rest| RangeChunk::Last(RangeResult { kvs, ..rest }));

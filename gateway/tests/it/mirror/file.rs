@@ -2,6 +2,7 @@
 
 use std::{fs, os::unix::fs::FileExt as _, path::Path};
 
+use forebay_edge::listener::RequestMemory;
 use forebay_storage::db::{self, Db};
 
 use super::*;
@@ -99,6 +100,20 @@ async fn a_mirror_serves_ten_times_more_than_its_memory() {
     let file = setup.metric("forebay_mirror_file_bytes", "");
     assert!(file < (2 * KEYS * VALUE_BYTES) as f64, "replaced versions leave the file: {file}");
     assert_eq!(setup.metric("forebay_mirror_rebuilds_total", ""), 0.0);
+}
+
+#[tokio::test]
+async fn a_streamed_list_loads_few_cold_values_at_a_time() {
+    let (setup, _dir) = filled().await;
+    check_list(&setup, "first").await;
+    // With this limit, etcd sends all keys in one message.
+    let list = pb::RangeRequest { range_end: "l".into(), limit: -1, ..get("k") }.encode_to_vec();
+    let answer = call(&setup.gateway.api(), request("/etcdserverpb.KV/RangeStream", list)).await;
+    let lengths: Vec<usize> = answer.messages.iter().map(Bytes::len).collect();
+    assert!(
+        lengths.iter().sum::<usize>() > KEYS * VALUE_BYTES && lengths.iter().all(|len| *len < 3 << 20),
+        "{lengths:?}"
+    );
 }
 
 #[tokio::test]
@@ -285,6 +300,22 @@ async fn a_watcher_is_cancelled_if_its_message_does_not_fit_into_the_process() {
     assert_eq!(plain.next().await.events.len(), KEYS);
     let response = with_previous.next().await;
     assert!(response.canceled && response.cancel_reason.contains("memory"), "{}", response.cancel_reason);
+}
+
+#[tokio::test]
+async fn a_list_in_json_is_refused_if_it_does_not_fit_into_the_process() {
+    for (process_bytes_max, code) in [(0, 8), (u64::MAX, 0)] {
+        let (etcd, dir) = (FakeEtcd::new(), tempfile::tempdir().unwrap());
+        write_all(&etcd, "first");
+        let dir = Some(dir.path().into());
+        let config = MirrorConfig { max_bytes: MEMORY, dir, process_bytes_max, ..Default::default() };
+        let setup = Setup::over(etcd, config).await;
+        check_list(&setup, "first").await;
+        let list = pb::RangeRequest { range_end: "l".into(), ..get("k") }.encode_to_vec();
+        let mut list = request("/etcdserverpb.KV/Range", list);
+        list.extensions_mut().insert(RequestMemory::default().for_json().collecting());
+        assert_eq!(call(&setup.api, list).await.status().0, code);
+    }
 }
 
 #[tokio::test]
