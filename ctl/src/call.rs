@@ -6,6 +6,7 @@ use std::{
     io,
     os::unix::ffi::OsStringExt as _,
     rc::Rc,
+    sync::Once,
     time::{Duration, Instant},
 };
 
@@ -50,9 +51,18 @@ impl Call {
     }
 
     /// Like [`Call::print`], for a command that has started the [`output_thread`].
+    ///
+    /// The command holds a lease, so it only warns if the disk of its output is full or its terminal is gone.
     pub async fn print_async(&self, answer: &impl Printable) -> CommandResult {
         let page = self.printer()?.page(answer, Style::stdout())?;
-        Ok(output_thread::run(move || page.print()).await?)
+        match output_thread::run(move || page.print()).await {
+            Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
+                static WARNING: Once = Once::new();
+                WARNING.call_once(|| screen::print_error(&format!("Warning: cannot write the output: {error}")));
+                Ok(())
+            }
+            printed => Ok(printed?),
+        }
     }
 
     /// Returns the deadline for a request, from `--command-timeout`.

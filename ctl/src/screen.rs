@@ -10,6 +10,8 @@ use std::{
     time::{Duration, Instant},
 };
 
+use rustix::io::Errno;
+
 use crate::output_thread;
 
 /// Settings for the output.
@@ -98,11 +100,19 @@ impl Page {
         self.bytes.push(b'\n');
     }
 
-    /// Prints the text to standard output, and flushes it.
+    /// Prints the text to standard output, without a buffer.
     pub fn print(&self) -> io::Result<()> {
-        let mut out = io::stdout().lock();
-        out.write_all(&self.bytes)?;
-        out.flush()
+        let (out, mut rest) = (io::stdout().lock(), &self.bytes[..]);
+        while !rest.is_empty() {
+            match rustix::io::write(&out, rest) {
+                Ok(written) => rest = &rest[written..],
+                // Another process with the same pipe may have made it non-blocking.
+                Err(Errno::AGAIN) => std::thread::sleep(Duration::from_millis(1)),
+                Err(Errno::INTR) => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
+        Ok(())
     }
 
     /// Prints the text to standard error. Errors are ignored.

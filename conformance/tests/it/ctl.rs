@@ -51,6 +51,9 @@ tests! {
     Light a_signal_ends_elect_when_it_cannot_resign;
     Light a_txn_outlasts_a_restart_while_it_is_typed;
     Light a_closed_pipe_is_not_a_success;
+    Light a_lease_is_renewed_although_the_output_cannot_be_written;
+    Light a_pipe_that_does_not_block_gets_all_output;
+    Light a_lock_whose_renewals_have_ended_runs_no_command;
     Light a_dial_timeout_of_zero_is_no_limit;
     Light commands_for_snapshot_files_exit_as_those_of_etcdctl_3_5;
     Light the_completion_scripts_of_etcdctl_get_the_same_words;
@@ -244,6 +247,49 @@ async fn a_closed_pipe_is_not_a_success() -> anyhow::Result<()> {
     let mut put = Command::new(peers::forebay()?);
     put.args(["ctl", "put", "key", "value", "--endpoints", &target.url()]).stdout(OwnedFd::from(closed));
     assert_eq!(put.status()?.code(), Some(141));
+    Ok(())
+}
+
+async fn a_lease_is_renewed_although_the_output_cannot_be_written() -> anyhow::Result<()> {
+    require(&[TargetKind::Server])?;
+    let target = Target::start(TargetKind::Server, &[]).await?;
+    let mut lock = Command::new(peers::forebay()?);
+    lock.args(["ctl", "lock", "--ttl=24", "--dial-timeout=60s", "name", "--endpoints", &target.url()]);
+    let _lock = KillOnDrop(lock.stdout(std::fs::File::create("/dev/full")?).stderr(Stdio::null()).spawn()?);
+    wait_for("the second renewal", async || Ok(renewals(&target).await? >= 2)).await
+}
+
+async fn a_pipe_that_does_not_block_gets_all_output() -> anyhow::Result<()> {
+    require(&[TargetKind::Server])?;
+    let target = Target::start(TargetKind::Server, &[]).await?;
+    let value = "v".repeat(1 << 20);
+    assert_eq!(run(&target.url(), &["put", "key", "--command-timeout=60s"], &value)?.0, Some(0));
+    let (output, mut reader) = UnixStream::pair()?;
+    output.set_nonblocking(true)?;
+    let mut get = Command::new(peers::forebay()?);
+    get.args(["ctl", "get", "key", "--print-value-only", "--command-timeout=60s", "--endpoints", &target.url()]);
+    let mut get = KillOnDrop(get.stdout(OwnedFd::from(output)).spawn()?);
+    sleep(Duration::from_secs(1)).await;
+    reader.set_read_timeout(Some(LIMIT))?;
+    spawn_blocking(move || std::io::Read::read_exact(&mut reader, &mut vec![0; value.len() + 1])).await??;
+    assert_eq!(exit_code(&mut get).await?, Some(0));
+    Ok(())
+}
+
+async fn a_lock_whose_renewals_have_ended_runs_no_command() -> anyhow::Result<()> {
+    require(&[TargetKind::Server])?;
+    let mut target = Target::start(TargetKind::Server, &[]).await?;
+    let url = target.url();
+    assert_eq!(run(&url, &["put", "jobs/holder", "x", "--command-timeout=60s"], "")?.0, Some(0));
+    let mut lock = KillOnDrop(spawn(&url, &["lock", "--ttl=5", "--dial-timeout=60s", "jobs", "true"])?);
+    let keys = || anyhow::Ok(run(&url, &["get", "--prefix", "--keys-only", "jobs/"], "")?.1.matches("jobs/").count());
+    wait_for("the waiting key", async || Ok(keys()? == 2)).await?;
+    target.kill();
+    sleep(Duration::from_secs(7)).await;
+    // The member begins the lease anew.
+    target.restart().await?;
+    assert_eq!(run(&url, &["del", "jobs/holder", "--command-timeout=60s"], "")?.0, Some(0));
+    assert_eq!(exit_code(&mut lock).await?, Some(1));
     Ok(())
 }
 

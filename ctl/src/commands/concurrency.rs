@@ -173,10 +173,11 @@ impl WaitingKey {
         Ok(Some(answer).filter(|answer| !answer.kvs.is_empty()))
     }
 
+    /// Deletes the key. Its name has this session's lease, so a second attempt cannot delete the key of another client.
     async fn leave(&self) -> Result<(), Error> {
         let ask = DeleteRangeRequest { key: self.key.clone(), ..DeleteRangeRequest::default() };
         let send = async |channel, ask| stubs::kv(channel).delete_range(ask).await;
-        self.client.call(RetryPolicy::Never, None, ask, send).await.map(drop)
+        self.client.call(RetryPolicy::Safe, None, ask, send).await.map(drop)
     }
 }
 
@@ -205,6 +206,22 @@ async fn wait_in_line(session: &Session, name: &Bytes, value: Bytes) -> Result<W
     Ok(own_key)
 }
 
+/// Reads a key that has become the first one. Returns `None` if it is gone, or if its lease is no longer renewed. After
+/// an outage, such a lease may still last a while.
+async fn confirm(
+    session: &Session,
+    stop: &mut (impl Future<Output = ()> + Unpin),
+    own_key: &WaitingKey,
+) -> Result<Option<RangeResponse>, Error> {
+    tokio::select! {
+        biased;
+        () = session.lost() => {}
+        found = unless_stopped(session, stop, own_key.read()) => return found,
+    }
+    session.revoke().await;
+    Ok(None)
+}
+
 /// Returns the command's result from the end of its program and the deletion of its key. The program's failure wins.
 fn result_of(ended: Result<(), process::ProcessFailure>, left: Result<(), Error>) -> CommandResult {
     match ended {
@@ -222,7 +239,7 @@ pub async fn lock(call: Rc<Call>) -> CommandResult {
     let session = Session::begin(client, ttl).await?;
     let mut stop = Box::pin(call.stop_signal()?);
     let own_key = unless_stopped(&session, &mut stop, wait_in_line(&session, name, Bytes::new())).await?;
-    let Some(held) = unless_stopped(&session, &mut stop, own_key.read()).await? else {
+    let Some(held) = confirm(&session, &mut stop, &own_key).await? else {
         let text = if command.is_empty() { "lock lost on init" } else { "mutex: session is expired" };
         return Err(Failure::new(status::ERROR, text));
     };
@@ -282,11 +299,7 @@ async fn run_as_leader(
     mut stop: impl Future<Output = ()> + Clone + Unpin,
 ) -> CommandResult {
     let deposed = || Failure::new(status::ERROR, "elect: leadership lost");
-    let found = tokio::select! {
-        biased;
-        () = session.lost() => None,
-        found = unless_stopped(session, &mut stop, own_key.read()) => found?,
-    };
+    let found = confirm(session, &mut stop, own_key).await?;
     let mut revision = found.ok_or_else(deposed)?.header.map_or(0, |header| header.revision);
     let variables = vec![("ETCD_ELECT_KEY", os_string(&own_key.key)), ("ETCD_ELECT_REV", revision.to_string().into())];
     // A watch can end although the key exists, for example after a compaction.

@@ -65,6 +65,14 @@ fn read_part() -> Result<Vec<Vec<u8>>, Failure> {
     }
 }
 
+/// Reads a string like Go's `%q` in a scan: after spaces, in double quotes or in backquotes. Also returns the rest.
+fn scan_quoted(text: &[u8]) -> Option<(Vec<u8>, &[u8])> {
+    let text = text.trim_ascii_start();
+    let Some(raw) = text.strip_prefix(b"`") else { return go::unquote(text) };
+    let end = raw.iter().position(|byte| *byte == b'`')?;
+    Some((raw[..end].to_vec(), &raw[end + 1..]))
+}
+
 /// Parses a condition such as `mod("key") > "0"`.
 fn condition(line: &[u8]) -> Result<Compare, Failure> {
     const QUOTES: &str = "Write it as mod(\"key\") = \"5\", with both quotes.";
@@ -74,11 +82,11 @@ fn condition(line: &[u8]) -> Result<Compare, Failure> {
         return Err(malformed("").hint(QUOTES));
     };
     let (target, rest) = (String::from_utf8_lossy(&line[..open]).into_owned(), &line[open + 1..]);
-    let (key, rest) = go::unquote(rest).unwrap_or((Vec::new(), b""));
+    let (key, rest) = scan_quoted(rest).unwrap_or((Vec::new(), b""));
     let rest = rest.strip_prefix(b")").unwrap_or_default().trim_ascii_start();
     let (sign, rest) = rest.split_at(rest.iter().position(u8::is_ascii_whitespace).unwrap_or(rest.len()));
     let sign = String::from_utf8_lossy(sign).into_owned();
-    let Some((value, _)) = go::unquote(rest.trim_ascii_start()) else {
+    let Some((value, _)) = scan_quoted(rest) else {
         let key = forebay_utl::gotext::quote(&key);
         return Err(malformed(&format!("; got {target}({key}) {sign} \"\"")).hint(QUOTES));
     };
@@ -210,6 +218,9 @@ mod tests {
     fn conditions_name_a_target_an_operator_and_a_value() {
         let compare = condition(br#"mod("k\x00") > "0""#).unwrap_or_else(|_| panic!("a condition"));
         assert_eq!((&compare.key[..], compare.target_union), (&b"k\0"[..], Some(TargetUnion::ModRevision(0))));
+        let compare = condition(br#"value( `k\n`) = `{"a":1}`"#).unwrap_or_else(|_| panic!("a condition"));
+        let value = TargetUnion::Value(Bytes::from_static(br#"{"a":1}"#));
+        assert_eq!((&compare.key[..], compare.target_union), (&br"k\n"[..], Some(value)));
         for (line, text) in [
             (r#"mod"k""#, r#"malformed comparison: mod"k""#),
             (r#"mod("k") > 0"#, r#"malformed comparison: mod("k") > 0; got mod("k") > """#),
