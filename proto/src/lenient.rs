@@ -7,8 +7,9 @@
 use prost::encoding;
 
 use crate::{
-    TXN_DEPTH_MAX,
+    TXN_DEPTH_MAX, decode_raft_request,
     escape::escape,
+    etcdserverpb::InternalRaftRequest,
     types::{TYPES, Type},
     varint,
 };
@@ -23,10 +24,20 @@ const GROUP_START: u64 = 3;
 const GROUP_END: u64 = 4;
 const FIXED_32: u64 = 5;
 
+/// Decodes an entry that [`decode_raft_request`] has refused, if it can be repaired.
+pub fn decode_repaired(request: &[u8]) -> Option<InternalRaftRequest> {
+    decode_raft_request(repair_raft_request(request)?.into()).ok()
+}
+
 /// Copies an encoded `InternalRaftRequest` without its unknown fields, and [escapes](crate::escape) its strings.
 /// Returns `None` if etcd cannot read it either.
 pub fn repair_raft_request(request: &[u8]) -> Option<Vec<u8>> {
     repair(".etcdserverpb.InternalRaftRequest", request, 0)
+}
+
+/// Does the same for an encoded `User`, whose options etcd stores as it has received them.
+pub fn repair_user(user: &[u8]) -> Option<Vec<u8>> {
+    repair(".authpb.User", user, 0)
 }
 
 fn repair(type_name: &str, mut bytes: &[u8], depth: usize) -> Option<Vec<u8>> {
@@ -86,7 +97,7 @@ mod tests {
     use prost::Message as _;
 
     use super::*;
-    use crate::{decode_raft_request, etcdserverpb::*};
+    use crate::etcdserverpb::*;
 
     fn delimited(number: u32, value: Vec<u8>) -> Vec<u8> {
         let mut out = Vec::new();

@@ -12,6 +12,7 @@ use std::{
 
 use forebay_proto::{
     etcdserverpb::Metadata,
+    lenient::repair_raft_request,
     raftpb::{ConfChange, Entry, EntryType, HardState, Snapshot},
 };
 use forebay_storage::{
@@ -227,7 +228,8 @@ fn preface(snapshot: Option<&Snapshot>) -> String {
 pub fn line(entry: &Entry) -> String {
     let data = entry.data.as_deref().unwrap_or_default();
     let (kind, text) = if entry.r#type() == EntryType::EntryNormal {
-        ("norm", prototext::print(REQUEST, data).unwrap_or_else(|| "???".to_owned()))
+        let repaired = || prototext::print(REQUEST, &repair_raft_request(data)?);
+        ("norm", prototext::print(REQUEST, data).or_else(repaired).unwrap_or_else(|| "???".to_owned()))
     } else {
         let change = (entry.r#type() == EntryType::EntryConfChange).then(|| ConfChange::decode(data).ok()).flatten();
         let text = change.map_or("???".to_owned(), |change| {

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use forebay_proto::{
     NestingError, decode_raft_request,
     etcdserverpb::{InternalRaftRequest, RangeRequest, RequestHeader},
-    lenient::repair_raft_request,
+    lenient::decode_repaired,
     membershippb::{Attributes, ClusterMemberAttrSetRequest, ClusterVersionSetRequest},
 };
 use prost::Message;
@@ -76,14 +76,9 @@ pub fn read_entry(data: Bytes) -> Result<InternalRaftRequest, EntryError> {
         match V2Request::decode(data.clone()) {
             // Most entries of the current API are v2 requests without any fields.
             Ok(request) if !request.method.is_empty() => announcement(request),
-            _ => repaired(&data).ok_or(EntryError::NoRequest(error)),
+            _ => decode_repaired(&data).ok_or(EntryError::NoRequest(error)),
         }
     })
-}
-
-/// Decodes an entry that only etcd before 3.7 accepts as it is.
-fn repaired(data: &[u8]) -> Option<InternalRaftRequest> {
-    decode_raft_request(repair_raft_request(data)?.into()).ok()
 }
 
 /// An announcement whose text need not be valid UTF-8.

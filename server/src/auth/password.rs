@@ -15,7 +15,7 @@ use base64::{
 use bcrypt::Version;
 use bytes::Bytes;
 use forebay_policies::failed_logins::{BYSTANDERS_MAX, FailedLoginLimiter, WAITING_BYTES_MAX};
-use forebay_proto::authpb::User;
+use forebay_proto::{authpb::User, escape::unescape};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
@@ -48,7 +48,7 @@ pub struct TooLong;
 pub fn of_entry(password: &str, hashed: &str) -> Result<Bytes, UndecodableHash> {
     if !password.is_empty() && hashed.is_empty() {
         // Releases of 3.4 differ in this, and the entry does not name its release.
-        return hash(password, ENTRY_COST).map(Bytes::from).map_err(|TooLong| {
+        return hash(unescape(password.as_bytes()), ENTRY_COST).map(Bytes::from).map_err(|TooLong| {
             tracing::error!(
                 "refused a password of more than 72 bytes in an entry of etcd 3.4; if that etcd has accepted it, the \
                  members now differ, so compare `etcdctl user list` on each, and see docs/RELEASES.md"
@@ -66,13 +66,13 @@ pub fn to_entry(hash: &str) -> String {
 }
 
 /// Checks if a password is short enough for bcrypt. This is fast.
-pub fn check_length(password: &str) -> Result<(), TooLong> {
-    if password.len() > BYTES_MAX { Err(TooLong) } else { Ok(()) }
+pub fn check_length(password: impl AsRef<[u8]>) -> Result<(), TooLong> {
+    if password.as_ref().len() > BYTES_MAX { Err(TooLong) } else { Ok(()) }
 }
 
 /// Hashes a password in the same format as Go.
-fn hash(password: &str, cost: u32) -> Result<String, TooLong> {
-    check_length(password)?;
+fn hash(password: impl AsRef<[u8]>, cost: u32) -> Result<String, TooLong> {
+    check_length(&password)?;
     let parts = bcrypt::hash_with_result(password, cost).expect("the cost was checked and there is randomness");
     Ok(parts.format_for_version(Version::TwoA))
 }
@@ -218,7 +218,7 @@ mod tests {
 
     #[test]
     fn a_password_too_long_for_bcrypt_is_refused_and_an_empty_one_is_not() {
-        assert_eq!(hash(&"x".repeat(73), CHEAP), Err(TooLong));
+        assert_eq!(hash("x".repeat(73), CHEAP), Err(TooLong));
         let longest = "x".repeat(72);
         let kept = user(&hash(&longest, CHEAP).unwrap());
         assert!(verify(Some(&kept), &longest, CHEAP) && !verify(Some(&kept), &longest[1..], CHEAP));
@@ -235,6 +235,7 @@ mod tests {
         let hashed = of_entry("secret", "").unwrap();
         assert!(bcrypt::verify("secret", str::from_utf8(&hashed).unwrap()).unwrap());
         assert_eq!(of_entry(&"x".repeat(73), ""), Err(UndecodableHash));
+        assert!(of_entry(&"\u{10fffc}".repeat(72), "").is_ok(), "each of these stands for one byte");
     }
 
     #[tokio::test]

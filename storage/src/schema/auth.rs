@@ -5,6 +5,7 @@ use bytes::Bytes;
 use forebay_proto::{
     authpb,
     escape::{escape, map_fields, unescape},
+    lenient::repair_user,
 };
 use prost::Message;
 
@@ -50,7 +51,7 @@ pub fn role(role: &authpb::Role) -> Value {
 
 /// Decodes a stored user.
 pub fn user_of(value: &[u8]) -> Option<authpb::User> {
-    decode(value, USER_NAMES)
+    decode(value, USER_NAMES).or_else(|| decode(&repair_user(value)?, USER_NAMES))
 }
 
 fn encode(record: &impl Message, names: &[u32]) -> Vec<u8> {
@@ -96,6 +97,12 @@ mod tests {
         let Auth { users, roles, .. } = read_auth(&db.begin_read()).unwrap();
         assert_eq!(users[0].roles[0].as_bytes(), roles[0].name);
         assert_eq!([user(&users[0]), role(&roles[0])], stored);
+    }
+
+    #[test]
+    fn the_options_of_a_user_may_have_a_field_that_only_etcd_can_skip() {
+        let user = user_of(b"\x0a\x01u\x22\x08\x08\x01\x80\x80\x80\x80\x10\x01").unwrap();
+        assert!(user.name == "u" && user.options.unwrap().no_password);
     }
 
     #[test]

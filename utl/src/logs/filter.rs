@@ -3,6 +3,7 @@
 use forebay_proto::{
     decode_raft_request,
     etcdserverpb::InternalRaftRequest,
+    lenient::decode_repaired,
     raftpb::{Entry, EntryType},
 };
 
@@ -61,8 +62,8 @@ impl Filter {
 
 /// Returns the request in an entry, if there is one.
 pub(super) fn request(entry: &Entry) -> Option<InternalRaftRequest> {
-    let is_normal = entry.r#type() == EntryType::EntryNormal;
-    is_normal.then(|| decode_raft_request(entry.data.clone().unwrap_or_default()).ok()).flatten()
+    let data = (entry.r#type() == EntryType::EntryNormal).then(|| entry.data.clone().unwrap_or_default())?;
+    decode_raft_request(data.clone()).ok().or_else(|| decode_repaired(&data))
 }
 
 #[cfg(test)]
