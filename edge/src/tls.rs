@@ -26,7 +26,7 @@ use std::{io, path::PathBuf};
 use rustls::{AlertDescription, CertificateError, InvalidMessage, PeerMisbehaved};
 
 pub use address_check::ReverseLookup;
-pub use certificates::warnings;
+pub use certificates::{certificates, warnings};
 pub use client::{ClientOptions, Connector, ServerVerification};
 pub use handshake_failure::HandshakeFailure;
 pub use identity::AllowedCertificates;

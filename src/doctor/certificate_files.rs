@@ -5,7 +5,7 @@ use std::{
     path::{self, Path, PathBuf},
 };
 
-use forebay_edge::tls::{CertificateValidity, Error, KeyPair};
+use forebay_edge::tls::{CertificateValidity, Error, KeyPair, certificates};
 
 /// The certificate files of a process.
 #[derive(Clone, Default)]
@@ -21,24 +21,29 @@ pub struct CertificateFiles {
 }
 
 impl CertificateFiles {
-    /// Returns the renewed certificates that the process refuses, with the reason. The old one then stays in use, so
+    /// Leaves out the CAs and pairs that cannot be read again now, at the start of the process. They are pipes, or the
+    /// process does not use them.
+    pub fn without_unreadable(mut self) -> CertificateFiles {
+        self.authorities.retain(|path| CertificateValidity::longest_in_file(path).is_some());
+        self.reloaded.retain(|pair| pair.certificate.is_file() && pair.key.is_file());
+        self
+    }
+
+    /// Returns the changed files that the process refuses, with the reason. The old certificate then stays in use, so
     /// the dates in the file would hide its expiry.
     pub(super) fn refused(&self) -> impl Iterator<Item = (PathBuf, String)> {
-        // A pipe cannot be read again.
-        let is_pipe = |path: &Path| path.exists() && !path.is_file();
-        let pairs = self.reloaded.iter().filter(move |pair| pair.certificate.is_file() && !is_pipe(&pair.key));
-        pairs.filter_map(|pair| {
+        let pairs = self.reloaded.iter().filter_map(|pair| {
             let reason = match pair.common_name() {
                 Ok(Some(name)) if self.anonymous.as_ref() == Some(pair) => {
                     format!("{} has the common name {name:?}", pair.certificate.display())
                 }
-                Ok(_) => return None,
-                // Other failures, such as too many open files, pass by themselves.
-                Err(Error::Read { error, .. }) if !matches!(error.kind(), NotFound | PermissionDenied) => return None,
-                Err(error) => error.to_string(),
+                read => lasting_reason(read.err()?)?,
             };
-            Some((path::absolute(&pair.certificate).ok()?, reason))
-        })
+            Some((&pair.certificate, reason))
+        });
+        let authorities =
+            self.authorities.iter().filter_map(|path| Some((path, lasting_reason(certificates(path).err()?)?)));
+        pairs.chain(authorities).filter_map(|(path, reason)| Some((path::absolute(path).ok()?, reason)))
     }
 
     /// Reads each file. Of several CAs in a file, only the one that expires last counts: a file may keep replaced ones,
@@ -48,5 +53,13 @@ impl CertificateFiles {
         let own = self.own.iter().filter_map(|path| with_path(path, CertificateValidity::of_file(path)));
         let trusted = self.authorities.iter();
         own.chain(trusted.filter_map(|path| with_path(path, CertificateValidity::longest_in_file(path)))).collect()
+    }
+}
+
+/// Describes an error, unless it passes by itself, as that of too many open files does.
+fn lasting_reason(error: Error) -> Option<String> {
+    match &error {
+        Error::Read { error, .. } if !matches!(error.kind(), NotFound | PermissionDenied) => None,
+        _ => Some(error.to_string()),
     }
 }

@@ -122,5 +122,17 @@ mod tests {
         assert_eq!(shown(), old, "the key is missing");
         fs::copy(&renewed.key, &used.key).unwrap();
         assert_eq!((shown(), refused()), (new, 0));
+        fs::remove_file(&used.certificate).unwrap();
+        assert_eq!((shown(), refused()), (new, 1), "the certificate is missing");
+    }
+
+    #[test]
+    fn a_ca_file_that_breaks_is_refused_and_one_that_was_never_read_is_not() {
+        let authority = Authority::new("ca");
+        let authorities = vec![authority.ca(), authority.path("unused.pem")];
+        let files = CertificateFiles { authorities, ..CertificateFiles::default() }.without_unreadable();
+        assert_eq!(files.refused().next(), None);
+        fs::write(authority.ca(), "").unwrap();
+        assert_eq!(files.refused().map(|(path, _)| path).collect::<Vec<_>>(), [authority.ca()]);
     }
 }

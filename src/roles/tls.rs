@@ -148,6 +148,7 @@ pub(super) fn member_certificates(config: &ServerConfig) -> CertificateFiles {
             .collect(),
         anonymous: None,
     }
+    .without_unreadable()
 }
 
 /// Returns the files with the certificates that a gateway was given.
@@ -164,6 +165,7 @@ pub(super) fn gateway_certificates(config: &GatewayConfig) -> CertificateFiles {
             .map(key_pair)
             .filter(|_| !upstream.allow_common_name && has_tls_endpoint(config)),
     }
+    .without_unreadable()
 }
 
 /// TLS between members.

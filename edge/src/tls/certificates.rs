@@ -44,7 +44,7 @@ pub(super) fn unusable(path: &Path, what: &'static str, reason: impl ToString) -
 }
 
 /// The certificates in a file.
-pub(super) fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, Error> {
+pub fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, Error> {
     let bytes = read(path)?;
     let read: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&bytes).collect();
     match read {
