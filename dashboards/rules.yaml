@@ -90,7 +90,10 @@ groups:
           description: '{{ $labels.instance }} reaches {{ $labels.To }} only over open connections. Leases may expire, and a restart cuts it off.'
           runbook_url: https://github.com/forebay/forebay/blob/main/dashboards/RUNBOOKS.md#forebaypeerrefusesconnections
       - alert: ForebaySnapshotsFail
-        expr: increase(etcd_network_snapshot_send_failures[10m]) > 2
+        # The second part is for a large database, where each attempt takes minutes.
+        expr: >-
+          increase(etcd_network_snapshot_send_failures[10m]) > 2
+          or min_over_time(increase(etcd_network_snapshot_send_failures[15m])[30m:1m]) > 0
         for: 10m
         labels: {severity: critical}
         annotations:
@@ -137,7 +140,8 @@ groups:
           description: '{{ $labels.instance }} is down or unreachable, so its other alerts are silent too.'
           runbook_url: https://github.com/forebay/forebay/blob/main/dashboards/RUNBOOKS.md#forebaygatewaydown
       - alert: ForebayUpstreamUnreachable
-        expr: sum without (endpoint) (forebay_gateway_upstream_connections) == 0
+        # The Prometheus Operator has a label `endpoint` of its own, and renames ours.
+        expr: sum without (endpoint, exported_endpoint) (forebay_gateway_upstream_connections) == 0
         for: 1m
         labels: {severity: critical}
         annotations:

@@ -58,6 +58,11 @@ tests:
         values: '2 0x10'
       - series: 'forebay_gateway_upstream_connections{instance="g1", job="forebay", endpoint="b:2379"}'
         values: '2 0x10'
+      # This gateway still reaches one member.
+      - series: 'forebay_gateway_upstream_connections{instance="g2", job="forebay", endpoint="web", exported_endpoint="a:2379"}'
+        values: '2 0x10'
+      - series: 'forebay_gateway_upstream_connections{instance="g2", job="forebay", endpoint="web", exported_endpoint="b:2379"}'
+        values: '2x11'
     alert_rule_test:
       - eval_time: 30s
         alertname: ForebayUpstreamUnreachable
@@ -526,6 +531,24 @@ tests:
       - eval_time: 25m
         alertname: ForebaySnapshotsFail
       - eval_time: 35m
+        alertname: ForebaySnapshotsFail
+        exp_alerts:
+          - exp_labels: {instance: m1, job: etcd, To: a1, severity: critical}
+            exp_annotations:
+              summary: A member does not catch up, because its snapshots fail.
+              description: 'm1 keeps sending snapshots to a1, which serves no client and confirms no write.'
+              runbook_url: https://github.com/forebay/forebay/blob/main/dashboards/RUNBOOKS.md#forebaysnapshotsfail
+  - interval: 1m
+    input_series:
+      # One attempt in eight minutes. The member b1 has its snapshot after two failures.
+      - series: 'etcd_network_snapshot_send_failures{instance="m1", job="etcd", To="a1"}'
+        values: '0x7 1x7 2x7 3x7 4x7 5x7 6x7'
+      - series: 'etcd_network_snapshot_send_failures{instance="m1", job="etcd", To="b1"}'
+        values: '0x7 1x7 2x39'
+    alert_rule_test:
+      - eval_time: 29m
+        alertname: ForebaySnapshotsFail
+      - eval_time: 52m
         alertname: ForebaySnapshotsFail
         exp_alerts:
           - exp_labels: {instance: m1, job: etcd, To: a1, severity: critical}

@@ -91,10 +91,10 @@ const OVERVIEW: Board = Board {
             title: "Health",
             panels: &[
                 stat("Members down", "none", &[q(
-                    "sum(max by (endpoint) (forebay_gateway_upstream_connections{@}) == bool 0)", "down")],
+                    "sum(max by (endpoint, exported_endpoint) (forebay_gateway_upstream_connections{@}) == bool 0)", "down")],
                     "Members that no gateway reaches. `forebay doctor` names them.").high(1.0, 1.0),
                 stat("More members may fail", "none", &[q(
-                    "floor((count(max by (endpoint) (forebay_gateway_upstream_connections{@})) - 1) / 2) - sum(max by (endpoint) (forebay_gateway_upstream_connections{@}) == bool 0)",
+                    "floor((count(max by (endpoint, exported_endpoint) (forebay_gateway_upstream_connections{@})) - 1) / 2) - sum(max by (endpoint, exported_endpoint) (forebay_gateway_upstream_connections{@}) == bool 0)",
                     "members")],
                     "How many more members may fail before no write is taken. 0 is normal for one or two members, and a warning for more. Below 0, there is no majority.").low(0.0, 1.0),
                 stat("Members with a leader", "percentunit", &[q("avg(etcd_server_has_leader{@})", "share")],
@@ -205,15 +205,15 @@ const CLIENTS: Board = Board {
             title: "Upstream",
             panels: &[
                 stack("Calls to members", "reqps", &[q(
-                    "sum by (endpoint, outcome) (rate(forebay_gateway_upstream_requests_total{@}[$__rate_interval]))",
-                    "{{endpoint}} {{outcome}}")],
+                    "sum by (endpoint, exported_endpoint, outcome) (rate(forebay_gateway_upstream_requests_total{@}[$__rate_interval]))",
+                    "{{endpoint}} {{exported_endpoint}} {{outcome}}")],
                     "What gateways pass on, by member. Anything but answered is a member or a network that fails."),
                 lines("Response time of members", "s", &[q(
-                    "histogram_quantile(0.99, sum by (le, endpoint) (rate(forebay_gateway_upstream_response_seconds_bucket{@}[$__rate_interval])))",
-                    "{{endpoint}} p99")],
+                    "histogram_quantile(0.99, sum by (le, endpoint, exported_endpoint) (rate(forebay_gateway_upstream_response_seconds_bucket{@}[$__rate_interval])))",
+                    "{{endpoint}} {{exported_endpoint}} p99")],
                     "From opening a stream to a member to the head of its response.").high(0.1, 1.0),
                 lines("Connections to members", "none", &[q(
-                    "sum by (endpoint) (forebay_gateway_upstream_connections{@})", "{{endpoint}}")],
+                    "sum by (endpoint, exported_endpoint) (forebay_gateway_upstream_connections{@})", "{{endpoint}} {{exported_endpoint}}")],
                     "Open connections that take new calls. None: the member is not reached."),
                 lines("Calls sent to another member", "reqps", &[q(
                     "sum by (reason) (rate(forebay_gateway_upstream_retries_total{@}[$__rate_interval]))", "{{reason}}")],
