@@ -33,7 +33,7 @@ pub fn run(arguments: &[String], env: &Environment) -> ExitCode {
     }
     if !command.as_ref().is_ok_and(Command::is_role) {
         // The command works without these handlers, except that a container's first process ignores signals.
-        let _ = signals::end_while_starting(ProcessKind::Command);
+        let _ = signals::ignore_harmless().and_then(|()| signals::end_while_starting(ProcessKind::Command));
     }
     match command {
         Ok(Command::Up(args)) => start(&UP, up::load(args, env, server::default_host()), |c| &c.log, roles::up),

@@ -3,4 +3,5 @@
 pub(crate) mod admitted;
 pub(crate) mod buffered_request;
 pub(crate) mod call;
+pub(crate) mod key_sort;
 pub(crate) mod summary;

@@ -7,7 +7,11 @@ use std::{
 };
 
 use bytes::Bytes;
-use forebay_edge::{Response, grpc::PREFIX, listener::RequestMemory};
+use forebay_edge::{
+    Body, Response,
+    grpc::{PREFIX, framed},
+    listener::RequestMemory,
+};
 use forebay_policies::{Charge, ChargeDecision, Client, Cost, Namespace, Request, Rpc};
 use forebay_proto::{Error, methods::Shape};
 use futures::FutureExt as _;
@@ -34,6 +38,7 @@ use crate::{
     request::{
         admitted::{AdmittedRequest, WaitTimes, attributes},
         call::{Call, CallFailure, Handler},
+        key_sort,
         summary::{RequestSummary, refuse_unreadable, scan},
     },
     upstream::Upstream,
@@ -243,6 +248,13 @@ impl<S: Handler> AdmitLayer<S> {
             };
         }
         let mut summary = message.as_ref().and_then(|message| scan(rpc, message));
+        if summary.as_ref().is_some_and(|summary| summary.has_key_sort)
+            && let Some(unsorted) = message.as_ref().and_then(|message| key_sort::remove(rpc, message))
+        {
+            *call.request.body_mut() = Body::full(framed(&unsorted));
+            summary = scan(rpc, &unsorted);
+            message = Some(unsorted);
+        }
         match (&mut summary, &message) {
             (Some(summary), _) => shared.lock_leases.observe(&client, summary),
             (None, Some(message)) => refuse_unreadable(message).map_err(CallFailure::from)?,

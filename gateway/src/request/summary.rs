@@ -33,6 +33,8 @@ pub(crate) struct RequestSummary {
     pub(crate) txn_ranges: Vec<(usize, u64)>,
     /// True if a txn has a range that may return more than one object.
     pub(crate) has_list: bool,
+    /// True if a range has a [needless sort](super::key_sort).
+    pub(crate) has_key_sort: bool,
     /// Number of operations, including those of nested txns.
     pub(crate) ops: u32,
     /// Number of writes: first if the outermost compares succeed, then if they fail.
@@ -173,7 +175,7 @@ pub(crate) fn scan(rpc: Rpc, message: &Bytes) -> Option<RequestSummary> {
     let mut summary = RequestSummary { bytes: message.len(), ..RequestSummary::default() };
     match rpc {
         Rpc::Range | Rpc::RangeStream => {
-            let (keys, range) = scan_range(message, message)?;
+            let (keys, range) = scan_range(message, message, &mut summary.has_key_sort)?;
             summary.range = Some(range);
             summary.ops = 1;
             summary.keys.push(keys);
@@ -256,7 +258,7 @@ fn oneof(message: &[u8], tags: RangeInclusive<u32>) -> Option<Option<(u32, &[u8]
     Some(found)
 }
 
-fn scan_range(message: &Bytes, range: &[u8]) -> Option<(KeyRange, RangeSummary)> {
+fn scan_range(message: &Bytes, range: &[u8], has_key_sort: &mut bool) -> Option<(KeyRange, RangeSummary)> {
     let (mut key, mut end) = (Bytes::new(), Bytes::new());
     let mut summary = RangeSummary::default();
     let (mut order, mut target, mut filters, mut max_create) = (0, 0, 0, 0);
@@ -283,7 +285,9 @@ fn scan_range(message: &Bytes, range: &[u8]) -> Option<(KeyRange, RangeSummary)>
     // If a request names a sort target but no order, etcd sorts ascending. Sorted by key, this is the order of the
     // store.
     summary.plain = order == 0 && target == 0 && filters == 0;
-    let is_sorted = order == SortOrder::Descend as u64 || (order != 0 && target != 0);
+    let is_by_key = (order, target) == (SortOrder::Ascend as u64, SortTarget::Key as u64);
+    *has_key_sort |= is_by_key && summary.limit > 0;
+    let is_sorted = order != 0 && !is_by_key;
     summary.is_scanned = (filters != 0 || is_sorted) && !summary.count_only;
     Some((KeyRange::new(key, end), summary))
 }
@@ -324,7 +328,7 @@ fn scan_txn(message: &Bytes, summary: &mut RequestSummary) -> Option<()> {
                     let branch = outer.unwrap_or(own);
                     match oneof(bytes, 1..=4)? {
                         Some((1, range)) => {
-                            let (keys, range) = scan_range(message, range)?;
+                            let (keys, range) = scan_range(message, range, &mut summary.has_key_sort)?;
                             summary.ops += 1;
                             summary.has_list |=
                                 !matches!(keys, KeyRange::Key(_)) && range.limit != 1 && !range.count_only;

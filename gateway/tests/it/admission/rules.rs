@@ -211,3 +211,30 @@ async fn only_a_trusted_peer_says_who_the_client_is() {
     let told: Vec<_> = setup.store.received(RANGE).iter().map(|seen| seen.headers.contains_key("x-client")).collect();
     assert_eq!(told, [[true; 10].as_slice(), &[false; 5]].concat());
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_sort_that_changes_nothing_does_not_make_etcd_read_beyond_the_limit() {
+    use forebay_proto::etcdserverpb::{RequestOp, TxnRequest, request_op::Request};
+    const TXN: &str = "/etcdserverpb.KV/Txn";
+    let range = |order: SortOrder, target: SortTarget| RangeRequest {
+        key: "a".into(),
+        range_end: "b".into(),
+        limit: 1,
+        sort_order: order.into(),
+        sort_target: target.into(),
+        ..Default::default()
+    };
+    let txn = |request| TxnRequest { failure: vec![RequestOp { request: Some(request) }], ..Default::default() };
+    let nested = |range| txn(Request::RequestTxn(txn(Request::RequestRange(range)))).encode_to_vec();
+    for (order, target, forwarded) in [
+        (SortOrder::Ascend, SortTarget::Key, SortOrder::None),
+        (SortOrder::Descend, SortTarget::Key, SortOrder::Descend),
+        (SortOrder::Ascend, SortTarget::Mod, SortOrder::Ascend),
+    ] {
+        let setup = Setup::new(Store::default(), policy(FIVE_A_SECOND));
+        setup.call(request(RANGE, range(order, target).encode_to_vec())).await;
+        setup.call(request(TXN, nested(range(order, target)))).await;
+        assert_eq!(setup.store.received(RANGE)[0].message, range(forwarded, target).encode_to_vec());
+        assert_eq!(setup.store.received(TXN)[0].message, nested(range(forwarded, target)));
+    }
+}
