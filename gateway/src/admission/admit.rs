@@ -248,7 +248,7 @@ impl<S: Handler> AdmitLayer<S> {
             };
         }
         let mut summary = message.as_ref().and_then(|message| scan(rpc, message));
-        if summary.as_ref().is_some_and(|summary| summary.has_key_sort)
+        if summary.as_ref().is_some_and(RequestSummary::has_key_sort)
             && let Some(unsorted) = message.as_ref().and_then(|message| key_sort::remove(rpc, message))
         {
             *call.request.body_mut() = Body::full(framed(&unsorted));
@@ -279,6 +279,7 @@ impl<S: Handler> AdmitLayer<S> {
             class,
             waits: WaitTimes::default(),
             sent_at: OnceLock::new(),
+            is_reversed_by_etcd: false.into(),
             expected,
             cost,
             policy,

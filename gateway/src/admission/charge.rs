@@ -193,8 +193,7 @@ fn long_wait_at_rate(admitted: &AdmittedRequest) -> Duration {
 
 /// Returns true for a range with a limit and a revision, as clients send for each page after the first.
 fn is_later_page(admitted: &AdmittedRequest) -> bool {
-    let range = admitted.summary.as_ref().and_then(|summary| summary.range);
-    range.is_some_and(|range| range.plain && range.limit > 0 && range.revision > 0)
+    admitted.range().is_some_and(|range| range.plain && range.limit > 0 && range.revision > 0)
 }
 
 /// Returns the pause before the next attempt of a later page, or `None` if the refusal is final.

@@ -31,7 +31,8 @@ impl AdmissionState {
     /// be outdated, and the response to a txn would not correct them.
     pub(crate) fn scanned_by_txn(&self, request: &Request<'_>, summary: &RequestSummary) -> ScannedObjects {
         let mut scanned = ScannedObjects::default();
-        for &(index, objects_max) in &summary.txn_ranges {
+        for &(index, options) in &summary.txn_ranges {
+            let objects_max = options.objects_max(self.may_front_etcd());
             let range = Request { keys: &summary.keys[index..=index], ..request.clone() };
             if let Some(objects) = self.current_count(range.keys) {
                 scanned.add_range(objects.min(objects_max), self.sizes.lock().expected(&range), ActualCost::default());
@@ -49,6 +50,11 @@ impl AdmissionState {
         let learned = self.sizes.lock().expected(&admitted.request());
         let learned = learned.filter(|learned| learned.has_known_size());
         learned.map_or(0, |learned| learned.objects.saturating_mul(learned.object_bytes))
+    }
+
+    /// Returns false if the upstream is known to be a Forebay member.
+    pub(crate) fn may_front_etcd(&self) -> bool {
+        self.local_member.is_none()
     }
 
     /// Returns true if predictions use current counts.

@@ -162,7 +162,7 @@ impl Line {
         let request = attributes(&client, rpc, Some(&summary));
         let (bytes, writes) = (request.bytes, u64::from(request.writes));
         let shape = RequestShape {
-            reveals_sizes: range.is_some_and(|range| !range.is_scanned),
+            reveals_sizes: range.is_some_and(|range| !range.is_scanned(false)),
             puts: puts.iter().map(|put| put.key as u32).collect(),
             ..RequestShape::new(&request)
         };

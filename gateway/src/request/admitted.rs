@@ -4,7 +4,7 @@ use std::{
     net::{IpAddr, Ipv4Addr},
     sync::{
         Arc, OnceLock,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::{Duration, Instant},
 };
@@ -39,6 +39,8 @@ pub(crate) struct AdmittedRequest {
     pub(crate) waits: WaitTimes,
     /// The time at which the upstream could begin with the request. Most small requests have none.
     pub(crate) sent_at: OnceLock<Instant>,
+    /// Set for a range in descending order of keys once it is on its way to an upstream that may be etcd.
+    pub(crate) is_reversed_by_etcd: AtomicBool,
     /// How long the request may wait for its admission.
     pub(crate) wait_max: Duration,
     /// Expected number and size of the objects that the request names.
@@ -58,12 +60,17 @@ impl AdmittedRequest {
 
     /// Returns whether the response shows how many objects the ranges have, and of which size.
     pub(crate) fn reveals_sizes(&self) -> bool {
-        self.summary.as_ref().is_some_and(|summary| summary.range.is_some_and(|range| !range.is_scanned))
+        self.range().is_some() && !self.is_scanned_range()
     }
 
     /// Returns whether the request is a range whose objects etcd must all read, to sort or filter them.
     pub(crate) fn is_scanned_range(&self) -> bool {
-        self.summary.as_ref().is_some_and(|summary| summary.range.is_some_and(|range| range.is_scanned))
+        self.range().is_some_and(|range| range.is_scanned(self.is_reversed_by_etcd.load(Ordering::Relaxed)))
+    }
+
+    /// Returns the options of the request, if it is a range.
+    pub(crate) fn range(&self) -> Option<RangeSummary> {
+        self.summary.as_ref()?.range
     }
 
     /// Returns the address and user name of a login; `None` if the request is not a login.

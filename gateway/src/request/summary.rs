@@ -29,12 +29,10 @@ pub(crate) struct RequestSummary {
     pub(crate) bytes: usize,
     /// All keys in the request, in the message's order. Compares and both branches of a txn are included.
     pub(crate) keys: SmallVec<KeyRange, 3>,
-    /// The ranges that a txn compares or reads: the index into `keys`, and the most objects that etcd reads there.
-    pub(crate) txn_ranges: Vec<(usize, u64)>,
+    /// The ranges that a txn compares or reads, each with its index into `keys`.
+    pub(crate) txn_ranges: Vec<(usize, RangeSummary)>,
     /// True if a txn has a range that may return more than one object.
     pub(crate) has_list: bool,
-    /// True if a range has a [needless sort](super::key_sort).
-    pub(crate) has_key_sort: bool,
     /// Number of operations, including those of nested txns.
     pub(crate) ops: u32,
     /// Number of writes: first if the outermost compares succeed, then if they fail.
@@ -71,18 +69,27 @@ pub(crate) struct RangeSummary {
     pub(crate) count_only: bool,
     /// The result is in key order and nothing is filtered out. Only such a range can be read in pages.
     pub(crate) plain: bool,
-    /// etcd reads every object in the range to sort or filter them, whatever the limit is.
-    pub(crate) is_scanned: bool,
+    /// Every object in the range must be read to sort or filter them, whatever the limit is.
+    is_sorted_or_filtered: bool,
+    /// The keys are in descending order. etcd sorts them, but a mirror or a Forebay member reads them backwards.
+    pub(crate) is_reversed: bool,
+    /// The range has a [needless sort](super::key_sort).
+    has_key_sort: bool,
     /// The range asks for the newest key up to a create revision, as a client does that waits for a lock.
     pub(crate) seeks_predecessor: bool,
 }
 
 impl RangeSummary {
-    /// Returns the most objects that etcd reads for this range.
-    fn objects_max(&self) -> u64 {
+    /// Returns true if every object in the range is read, whatever the limit is.
+    pub(crate) fn is_scanned(&self, by_etcd: bool) -> bool {
+        !self.count_only && (self.is_sorted_or_filtered || (self.is_reversed && by_etcd))
+    }
+
+    /// Returns the most objects that are read for this range.
+    pub(crate) fn objects_max(&self, by_etcd: bool) -> u64 {
         match self {
             RangeSummary { count_only: true, .. } => 0,
-            RangeSummary { is_scanned: false, limit: limit @ 1.., .. } => limit.cast_unsigned(),
+            RangeSummary { limit: limit @ 1.., .. } if !self.is_scanned(by_etcd) => limit.cast_unsigned(),
             _ => u64::MAX,
         }
     }
@@ -106,6 +113,11 @@ impl RequestSummary {
         self.writes[0].max(self.writes[1])
     }
 
+    /// Returns true if a range has a [needless sort](super::key_sort).
+    pub(crate) fn has_key_sort(&self) -> bool {
+        self.range.iter().chain(self.txn_ranges.iter().map(|(_, range)| range)).any(|range| range.has_key_sort)
+    }
+
     /// Returns each put with its key.
     pub(crate) fn puts_by_key(&self) -> impl Iterator<Item = (&Bytes, &PutSummary)> + Clone {
         self.puts.iter().filter_map(|put| match &self.keys[put.key] {
@@ -117,7 +129,7 @@ impl RequestSummary {
     /// Returns the memory that the summary takes. For a txn of many short operations, it is more than the message's.
     pub(crate) fn memory_bytes(&self) -> usize {
         self.keys.capacity() * size_of::<KeyRange>()
-            + self.txn_ranges.capacity() * size_of::<(usize, u64)>()
+            + self.txn_ranges.capacity() * size_of::<(usize, RangeSummary)>()
             + self.puts.capacity() * size_of::<PutSummary>()
     }
 
@@ -156,9 +168,9 @@ impl RequestSummary {
         }
     }
 
-    fn read_in_txn(&mut self, keys: KeyRange, objects_max: u64) {
+    fn read_in_txn(&mut self, keys: KeyRange, range: RangeSummary) {
         if !matches!(keys, KeyRange::Key(_)) {
-            self.txn_ranges.push((self.keys.len(), objects_max));
+            self.txn_ranges.push((self.keys.len(), range));
         }
         self.keys.push(keys);
     }
@@ -175,7 +187,7 @@ pub(crate) fn scan(rpc: Rpc, message: &Bytes) -> Option<RequestSummary> {
     let mut summary = RequestSummary { bytes: message.len(), ..RequestSummary::default() };
     match rpc {
         Rpc::Range | Rpc::RangeStream => {
-            let (keys, range) = scan_range(message, message, &mut summary.has_key_sort)?;
+            let (keys, range) = scan_range(message, message)?;
             summary.range = Some(range);
             summary.ops = 1;
             summary.keys.push(keys);
@@ -258,7 +270,7 @@ fn oneof(message: &[u8], tags: RangeInclusive<u32>) -> Option<Option<(u32, &[u8]
     Some(found)
 }
 
-fn scan_range(message: &Bytes, range: &[u8], has_key_sort: &mut bool) -> Option<(KeyRange, RangeSummary)> {
+fn scan_range(message: &Bytes, range: &[u8]) -> Option<(KeyRange, RangeSummary)> {
     let (mut key, mut end) = (Bytes::new(), Bytes::new());
     let mut summary = RangeSummary::default();
     let (mut order, mut target, mut filters, mut max_create) = (0, 0, 0, 0);
@@ -285,10 +297,9 @@ fn scan_range(message: &Bytes, range: &[u8], has_key_sort: &mut bool) -> Option<
     // If a request names a sort target but no order, etcd sorts ascending. Sorted by key, this is the order of the
     // store.
     summary.plain = order == 0 && target == 0 && filters == 0;
-    let is_by_key = (order, target) == (SortOrder::Ascend as u64, SortTarget::Key as u64);
-    *has_key_sort |= is_by_key && summary.limit > 0;
-    let is_sorted = order != 0 && !is_by_key;
-    summary.is_scanned = (filters != 0 || is_sorted) && !summary.count_only;
+    summary.is_sorted_or_filtered = filters != 0 || (order != 0 && target != 0);
+    summary.is_reversed = order > SortOrder::Ascend as u64 && target == 0;
+    summary.has_key_sort = order == SortOrder::Ascend as u64 && target == 0 && summary.limit > 0;
     Some((KeyRange::new(key, end), summary))
 }
 
@@ -322,17 +333,17 @@ fn scan_txn(message: &Bytes, summary: &mut RequestSummary) -> Option<()> {
         fields(txn, |tag, value| {
             let FieldValue::Bytes(bytes) = value else { return Some(()) };
             match tag {
-                1 => summary.read_in_txn(scan_keys(message, bytes, (3, 64))?, u64::MAX),
+                1 => summary.read_in_txn(scan_keys(message, bytes, (3, 64))?, RangeSummary::default()),
                 2 | 3 => {
                     let own = if tag == 2 { Branch::Success } else { Branch::Failure };
                     let branch = outer.unwrap_or(own);
                     match oneof(bytes, 1..=4)? {
                         Some((1, range)) => {
-                            let (keys, range) = scan_range(message, range, &mut summary.has_key_sort)?;
+                            let (keys, range) = scan_range(message, range)?;
                             summary.ops += 1;
                             summary.has_list |=
                                 !matches!(keys, KeyRange::Key(_)) && range.limit != 1 && !range.count_only;
-                            summary.read_in_txn(keys, range.objects_max());
+                            summary.read_in_txn(keys, range);
                         }
                         Some((2, put)) => scan_put(message, put, branch, summary)?,
                         Some((3, delete)) => scan_delete(message, delete, branch, summary)?,

@@ -209,6 +209,9 @@ impl<S: Handler> Handler for SeatLayer<S> {
                 }
             };
         }
+        if admitted.range().is_some_and(|range| range.is_reversed) && self.admission.0.may_front_etcd() {
+            admitted.is_reversed_by_etcd.store(true, Ordering::Relaxed);
+        }
         let scanned = self.admission.0.scanned_bytes(&admitted);
         if is_small(&admitted)
             && scanned < LONG_SCAN

@@ -284,12 +284,16 @@ async fn a_sorted_range_corrects_the_count_of_an_earlier_list() {
 async fn a_sorted_range_with_a_limit_has_the_load_of_the_whole_range() {
     use pb::range_request::{SortOrder, SortTarget};
     let cases = [
-        (SortOrder::None, SortTarget::Mod, 20),
-        (SortOrder::Descend, SortTarget::Mod, 4),
-        (SortOrder::Descend, SortTarget::Key, 4),
+        (SortOrder::None, SortTarget::Mod, false, 20),
+        (SortOrder::Descend, SortTarget::Mod, false, 4),
+        (SortOrder::Descend, SortTarget::Key, false, 4),
+        (SortOrder::Descend, SortTarget::Key, true, 20),
     ];
-    for (order, target, passed) in cases {
-        let setup = limited_to("{load: 10KiB/s, loadBurst: 350KiB}", None);
+    for (order, target, has_mirror, passed) in cases {
+        let setup = limited_to("{load: 10KiB/s, loadBurst: 350KiB}", has_mirror.then(MirrorConfig::default));
+        if has_mirror {
+            setup.serving().await;
+        }
         let range = pb::RangeRequest {
             range_end: "/q0".into(),
             limit: 1,
@@ -303,6 +307,6 @@ async fn a_sorted_range_with_a_limit_has_the_load_of_the_whole_range() {
         for _ in 0..20 {
             answered += usize::from(setup.range(&range, None).await.is_ok());
         }
-        assert_eq!(answered, passed, "{order:?} {target:?}");
+        assert_eq!(answered, passed, "{order:?} {target:?}, mirror: {has_mirror}");
     }
 }
