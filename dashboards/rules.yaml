@@ -94,6 +94,7 @@ groups:
         expr: >-
           increase(etcd_network_snapshot_send_failures[10m]) > 2
           or min_over_time(increase(etcd_network_snapshot_send_failures[15m])[30m:1m]) > 0
+          and etcd_network_snapshot_send_failures offset 30m
         for: 10m
         labels: {severity: critical}
         annotations:

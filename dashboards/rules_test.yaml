@@ -545,6 +545,9 @@ tests:
         values: '0x7 1x7 2x7 3x7 4x7 5x7 6x7'
       - series: 'etcd_network_snapshot_send_failures{instance="m1", job="etcd", To="b1"}'
         values: '0x7 1x7 2x39'
+      # This member is new, and its first snapshot fails.
+      - series: 'etcd_network_snapshot_send_failures{instance="m1", job="etcd", To="c1"}'
+        values: '_x39 0 1x15'
     alert_rule_test:
       - eval_time: 29m
         alertname: ForebaySnapshotsFail

@@ -136,9 +136,11 @@ pub(super) fn member(config: &ServerConfig) -> anyhow::Result<(Option<Acceptor>,
     Ok((clients, peers))
 }
 
-/// Returns the files with the certificates that a member was given.
+/// Returns the files with the certificates that a member uses.
 pub(super) fn member_certificates(config: &ServerConfig) -> CertificateFiles {
-    let (clients, peers) = (&config.client_tls, &config.peer_tls);
+    let unused = TlsFiles::default();
+    let clients = if member_serves_tls(config) { &config.client_tls } else { &unused };
+    let peers = &config.peer_tls;
     CertificateFiles {
         own: [&clients.cert_file, &peers.cert_file, &peers.client_cert_file].into_iter().flatten().cloned().collect(),
         authorities: clients.trusted_ca_file.iter().chain(&peers.trusted_ca_file).cloned().collect(),
@@ -151,19 +153,16 @@ pub(super) fn member_certificates(config: &ServerConfig) -> CertificateFiles {
     .without_unreadable()
 }
 
-/// Returns the files with the certificates that a gateway was given.
+/// Returns the files with the certificates that a gateway uses.
 pub(super) fn gateway_certificates(config: &GatewayConfig) -> CertificateFiles {
-    let (clients, upstream) = (&config.tls.clients, &config.tls.upstream);
-    let shown_upstream = upstream.identity.iter().map(|(certificate, _)| certificate);
+    let (clients, upstream) = (&config.tls.clients, has_tls_endpoint(config).then_some(&config.tls.upstream));
+    let identity = upstream.and_then(|upstream| upstream.identity.clone()).map(key_pair);
+    let upstream_ca = upstream.and_then(|upstream| upstream.authorities.as_ref());
     CertificateFiles {
-        own: clients.cert_file.iter().chain(shown_upstream).cloned().collect(),
-        authorities: clients.trusted_ca_file.iter().chain(&upstream.authorities).cloned().collect(),
-        reloaded: given_key_pair(clients).into_iter().chain(upstream.identity.clone().map(key_pair)).collect(),
-        anonymous: upstream
-            .identity
-            .clone()
-            .map(key_pair)
-            .filter(|_| !upstream.allow_common_name && has_tls_endpoint(config)),
+        own: clients.cert_file.iter().chain(identity.iter().map(|pair| &pair.certificate)).cloned().collect(),
+        authorities: clients.trusted_ca_file.iter().chain(upstream_ca).cloned().collect(),
+        reloaded: given_key_pair(clients).into_iter().chain(identity.clone()).collect(),
+        anonymous: identity.filter(|_| !config.tls.upstream.allow_common_name),
     }
     .without_unreadable()
 }
@@ -229,10 +228,15 @@ fn member_peers(config: &ServerConfig) -> anyhow::Result<PeerTls> {
     Ok(PeerTls { acceptor, connector })
 }
 
+/// Returns true if one of a member's client and metrics ports uses https.
+fn member_serves_tls(config: &ServerConfig) -> bool {
+    let ports = [&config.listen_client_urls, &config.listen_client_http_urls, &config.listen_metrics_urls];
+    ports.into_iter().flatten().any(Url::is_tls)
+}
+
 /// Sets up TLS for a member's client and metrics ports, if one of them uses https.
 fn member_clients(config: &ServerConfig) -> anyhow::Result<Option<Acceptor>> {
-    let ports = [&config.listen_client_urls, &config.listen_client_http_urls, &config.listen_metrics_urls];
-    if !ports.into_iter().flatten().any(Url::is_tls) {
+    if !member_serves_tls(config) {
         return Ok(None);
     }
     let urls = [&config.listen_client_urls[..], &config.listen_client_http_urls].concat();
