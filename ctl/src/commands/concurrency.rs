@@ -284,10 +284,11 @@ async fn campaign(call: &Call, name: &Bytes, proposal: &Bytes, command: &[Bytes]
     if !command.is_empty() {
         return run_as_leader(command, &session, &own_key, stop).await;
     }
-    call.print_async(&unless_stopped(&session, &mut stop, own_key.read()).await?.unwrap_or_default()).await?;
+    let expired = || Failure::new(status::ERROR, "elect: session expired");
+    call.print_async(&confirm(&session, &mut stop, &own_key).await?.ok_or_else(expired)?).await?;
     tokio::select! {
         () = stop => Ok(own_key.leave().await?),
-        () = session.lost() => Err(Failure::new(status::ERROR, "elect: session expired")),
+        () = session.lost() => Err(expired()),
     }
 }
 
