@@ -5,10 +5,13 @@
 
 use bytes::Bytes;
 use forebay_policies::Rpc;
-use forebay_proto::etcdserverpb::{
-    RangeRequest, TxnRequest,
-    range_request::{SortOrder, SortTarget},
-    request_op::Request,
+use forebay_proto::{
+    decode_txn, each_part, encode_txn,
+    etcdserverpb::{
+        RangeRequest,
+        range_request::{SortOrder, SortTarget},
+        request_op::Request,
+    },
 };
 use prost::Message as _;
 
@@ -21,9 +24,14 @@ pub(crate) fn remove(rpc: Rpc, message: &Bytes) -> Option<Bytes> {
             range.encode_to_vec()
         }
         Rpc::Txn => {
-            let mut txn = TxnRequest::decode(message.clone()).ok()?;
-            remove_from_txn(&mut txn);
-            txn.encode_to_vec()
+            let mut txn = decode_txn(message.clone()).ok()?;
+            let mut remove_from_operation = |operation: &mut Request| {
+                if let Request::RequestRange(range) = operation {
+                    remove_from_range(range);
+                }
+            };
+            each_part(&mut txn, &mut remove_from_operation, &mut |_| {});
+            encode_txn(txn)
         }
         _ => return None,
     };
@@ -33,15 +41,5 @@ pub(crate) fn remove(rpc: Rpc, message: &Bytes) -> Option<Bytes> {
 fn remove_from_range(range: &mut RangeRequest) {
     if range.limit > 0 && (range.sort_order, range.sort_target) == (SortOrder::Ascend.into(), SortTarget::Key.into()) {
         range.set_sort_order(SortOrder::None);
-    }
-}
-
-fn remove_from_txn(txn: &mut TxnRequest) {
-    for op in txn.success.iter_mut().chain(&mut txn.failure) {
-        match &mut op.request {
-            Some(Request::RequestRange(range)) => remove_from_range(range),
-            Some(Request::RequestTxn(txn)) => remove_from_txn(txn),
-            _ => {}
-        }
     }
 }

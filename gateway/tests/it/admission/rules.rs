@@ -214,8 +214,10 @@ async fn only_a_trusted_peer_says_who_the_client_is() {
 
 #[tokio::test(start_paused = true)]
 async fn a_sort_that_changes_nothing_does_not_make_etcd_read_beyond_the_limit() {
-    use forebay_proto::etcdserverpb::{RequestOp, TxnRequest, request_op::Request};
-    const TXN: &str = "/etcdserverpb.KV/Txn";
+    use forebay_proto::{
+        etcdserverpb::{RequestOp, TxnRequest, request_op::Request},
+        methods::TXN,
+    };
     let range = |order: SortOrder, target: SortTarget| RangeRequest {
         key: "a".into(),
         range_end: "b".into(),
