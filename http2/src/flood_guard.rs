@@ -14,7 +14,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::{
-    frame::{ACK, DATA, FrameHead, HEADER, HEADERS, PING, Reason},
+    frame::{ACK, CONTINUATION, DATA, END_HEADERS, FrameHead, HEADER, HEADERS, PING, Reason},
     wire::ConnectionFault,
 };
 
@@ -29,6 +29,8 @@ const SENT_PER_BYTE: u64 = 2;
 const MESSAGE_CREDIT: u64 = 80;
 /// The shortest DATA frame that counts as a message. A client can cause shorter ones with tiny window updates.
 const MESSAGE_BYTES_MIN: usize = 17;
+/// The shortest CONTINUATION frame that counts as content in the middle of a header block. The block's size is limited.
+const CONTINUATION_BYTES_MIN: usize = 256;
 /// The length of a RST_STREAM frame.
 const RESET: u64 = (HEADER + 4) as u64;
 /// The additional charge for a stream that is reset soon after its start. Our work for it was wasted, and the limit of
@@ -71,7 +73,12 @@ impl FloodGuard {
 
     /// Checks a received frame. It fails if the frame is part of a flood.
     pub(crate) fn received(&mut self, head: FrameHead, now: Instant) -> Result<(), ConnectionFault> {
-        let has_content = head.kind == HEADERS || (head.kind == DATA && head.len > 0);
+        let has_content = match head.kind {
+            HEADERS => true,
+            CONTINUATION => head.has(END_HEADERS) || head.len >= CONTINUATION_BYTES_MIN,
+            DATA => head.len > 0,
+            _ => false,
+        };
         if !has_content {
             self.charge((HEADER + head.len) as u64, now)?;
         }
@@ -164,6 +171,14 @@ mod tests {
         assert_eq!(taken(HEADERS, 50, None), 100_000);
         assert_eq!(taken(DATA, 50, None), 100_000);
         assert_eq!(taken(8, 4, Some((DATA, 91))), 100_000, "window updates for what we send");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn calls_with_metadata_for_several_frames_are_no_flood() {
+        let now = Instant::now();
+        let mut flood_guard = FloodGuard::new(now, NEVER_TOO_OFTEN);
+        let block = [head(HEADERS, 0, 1024), head(CONTINUATION, 0, 1024), head(CONTINUATION, END_HEADERS, 10)];
+        assert!((0..100_000).all(|_| block.into_iter().all(|frame| flood_guard.received(frame, now).is_ok())));
     }
 
     #[tokio::test(start_paused = true)]
