@@ -173,14 +173,26 @@ pub fn code(headers: &HeaderMap) -> Option<Code> {
 
 /// The time at which the caller stops waiting, from `grpc-timeout`; `None` if there is no timeout.
 ///
-/// A malformed timeout gives the same error as in grpc-go.
+/// A malformed timeout gives the same error as in grpc-go. One that is used up is an error too.
 pub fn deadline(headers: &HeaderMap, now: Instant) -> Result<Option<Instant>, Status> {
     let Some(value) = field(headers, &TIMEOUT) else { return Ok(None) };
     let text = value.to_str().unwrap_or_default();
     let timeout = parse_timeout(text).ok_or_else(|| {
         Status::internal(format!("malformed grpc-timeout: transport: timeout unit is not recognized: {text:?}"))
     })?;
+    check_timeout(timeout)?;
     Ok(now.checked_add(timeout))
+}
+
+/// Fails if the caller no longer waits, so that its call does not begin and change data. A timer would notice that only
+/// after a millisecond.
+pub(crate) fn check_timeout(timeout: Duration) -> Result<(), Status> {
+    if timeout < Duration::from_micros(1) { Err(deadline_exceeded()) } else { Ok(()) }
+}
+
+/// The error of a call that has reached its caller's deadline.
+pub fn deadline_exceeded() -> Status {
+    Status::deadline_exceeded("context deadline exceeded")
 }
 
 fn parse_timeout(text: &str) -> Option<Duration> {

@@ -27,7 +27,7 @@ use super::{
 };
 use crate::{
     Body, BoxError, Request, Response, blocking,
-    grpc::{PREFIX, ResponseMessages},
+    grpc::{self, PREFIX, ResponseMessages},
     listener::{MemoryPermit, RequestBuffer, RequestMemory, SHORT, with_guard},
     tls::{JsonTlsPeer, TlsPeer},
 };
@@ -258,17 +258,9 @@ fn framed<E>(encode: impl FnOnce(&mut Vec<u8>) -> Result<(), E>) -> Result<Bytes
 
 /// Ends a call at its caller's timeout.
 async fn within<T>(timeout: Option<Duration>, answer: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
-    match timeout {
-        None => answer.await,
-        // The caller no longer waits, so the call must not begin and change data. A timer would notice that only after
-        // a millisecond.
-        Some(timeout) if timeout < Duration::from_micros(1) => Err(deadline_exceeded()),
-        Some(timeout) => tokio::time::timeout(timeout, answer).await.unwrap_or_else(|_| Err(deadline_exceeded())),
-    }
-}
-
-fn deadline_exceeded() -> Status {
-    Status::deadline_exceeded("context deadline exceeded")
+    let Some(timeout) = timeout else { return answer.await };
+    grpc::check_timeout(timeout)?;
+    tokio::time::timeout(timeout, answer).await.unwrap_or_else(|_| Err(grpc::deadline_exceeded()))
 }
 
 /// Adds response metadata to the HTTP header fields, with a prefix.
@@ -438,7 +430,7 @@ impl http_body::Body for JsonLinesBody {
         let message = match this.first.take() {
             Some(first) => Ok(first),
             None if this.deadline.as_mut().is_some_and(|deadline| deadline.as_mut().poll(cx).is_ready()) => {
-                Err(deadline_exceeded())
+                Err(grpc::deadline_exceeded())
             }
             None => ready!(replies.poll_next(cx)),
         };

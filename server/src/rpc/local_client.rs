@@ -57,7 +57,7 @@ impl LocalClient {
     pub(super) async fn with_deadline<T>(&self, work: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
         let Some(deadline) = self.deadline else { return work.await };
         let waited = tokio::time::timeout_at(deadline.into(), work).await;
-        waited.unwrap_or_else(|_| Err(Status::deadline_exceeded("context deadline exceeded")))
+        waited.unwrap_or_else(|_| Err(grpc::deadline_exceeded()))
     }
 
     pub(super) async fn range(&self, request: &RangeRequest) -> Result<RangeResponse, Status> {

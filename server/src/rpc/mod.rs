@@ -80,14 +80,23 @@ impl Service for Rpc {
         }
         let requires_leader = is_stream && grpc::requires_leader(request.headers()) && request.uri().path() != SNAPSHOT;
         let lost_leader = requires_leader.then(|| member.lost_leader());
-        let answer = match request.uri().path().starts_with("/grpc.reflection.") {
+        // The handlers of unary calls enforce their own deadlines.
+        let deadline = match is_stream.then(|| grpc::deadline(request.headers(), Instant::now())).transpose() {
+            Ok(deadline) => deadline.flatten(),
+            Err(status) => return ready(grpc::refuse(status)).boxed(),
+        };
+        let mut answer = match request.uri().path().starts_with("/grpc.reflection.") {
             true => reflection::reflect(request).boxed(),
             false => dispatch(member, request),
         };
-        match lost_leader {
-            None => answer,
-            Some(lost) => answer_until(lost, answer).boxed(),
+        if let Some(lost) = lost_leader {
+            answer = answer_until(lost.map(|()| Error::NoLeader.into()).boxed(), answer).boxed();
         }
+        if let Some(deadline) = deadline {
+            let passed = tokio::time::sleep_until(deadline.into()).map(|()| grpc::deadline_exceeded());
+            answer = answer_until(passed.boxed(), answer).boxed();
+        }
+        answer
     }
 }
 
@@ -115,17 +124,12 @@ fn lacks_memory(member: &Member, path: &str) -> bool {
         && (path != "/etcdserverpb.Lease/LeaseKeepAlive" || memory.refuses_keep_alives())
 }
 
-/// Responds to a stream that requires a leader. The stream ends when the leader is lost, even if it is still waiting
-/// for its response.
-async fn answer_until(
-    lost_leader: impl Future<Output = ()> + Send + 'static,
-    answer: BoxFuture<'_, Response>,
-) -> Response {
-    let mut no_leader = lost_leader.map(|()| Status::from(Error::NoLeader)).boxed();
+/// Responds to a stream. It ends with the status of `end`, even if it is still waiting for its response.
+async fn answer_until(mut end: BoxFuture<'static, Status>, answer: BoxFuture<'_, Response>) -> Response {
     tokio::select! {
         biased;
-        response = answer => response.map(|body| body.until(no_leader)),
-        status = &mut no_leader => grpc::refuse(status),
+        response = answer => response.map(|body| body.until(end)),
+        status = &mut end => grpc::refuse(status),
     }
 }
 

@@ -33,11 +33,9 @@ pub(super) async fn observe(member: &Member, request: Request) -> Result<Respons
     let caller = LocalClient::new(member, parts)?.using(memory);
     let observer = Observer { caller, prefix: concurrency::prefix(&request.name), leader: None, news: Vec::new() };
     let news = futures::stream::try_unfold(observer, |mut observer| async move {
-        let caller = observer.caller.clone();
-        match caller.with_deadline(observer.next()).await {
+        match observer.next().await {
             Ok(response) => Ok(Some((with_guard(grpc::encode(&response), response), observer))),
-            Err(status) if status.code() == Code::DeadlineExceeded => Err(status),
-            Err(_) if caller.member().is_draining() => Err(Error::Stopped.into()),
+            Err(_) if observer.caller.member().is_draining() => Err(Error::Stopped.into()),
             // The client has lost a permission, and must not take the end for that of the election.
             Err(status) if status.code() == Code::Unavailable => Err(status),
             // etcd ends the stream without an error if one of its own requests fails.

@@ -334,6 +334,27 @@ async fn a_watch_refuses_within_its_stream() {
 }
 
 #[tokio::test]
+async fn a_write_whose_timeout_is_used_up_does_not_begin() {
+    let node = Node::start().await;
+    for text in ["0S", "1n"] {
+        let timeout = metadata("grpc-timeout", text.as_bytes());
+        let answer = node.call_with::<PutResponse>("/etcdserverpb.KV/Put", timeout, &put("a", "v")).await;
+        assert_eq!(refusal(answer), (Code::DeadlineExceeded, "context deadline exceeded".to_owned()), "{text}");
+    }
+    node.put(put("b", "v")).await.unwrap();
+    assert_eq!(node.everything().await.len(), 1);
+}
+
+#[tokio::test]
+async fn a_stream_ends_at_its_timeout() {
+    let node = Node::start().await;
+    for path in ["/etcdserverpb.Watch/Watch", "/etcdserverpb.Lease/LeaseKeepAlive", "/v3electionpb.Election/Observe"] {
+        let mut call = node.open_with(path, metadata("grpc-timeout", b"50m")).await;
+        assert_eq!(refusal(call.next_bytes().await).0, Code::DeadlineExceeded, "{path}");
+    }
+}
+
+#[tokio::test]
 async fn a_malformed_timeout_is_refused_by_methods_that_use_it() {
     let node = Node::start().await;
     for text in ["", "5", "S", "5s", "-1S", "123456789S"] {
