@@ -131,7 +131,7 @@ impl Deadline {
     /// The error for a request that waited until the deadline.
     pub(crate) fn passed(self) -> Status {
         match self.is_from_caller {
-            true => Status::deadline_exceeded("context deadline exceeded"),
+            true => grpc::deadline_exceeded(),
             false => Error::Timeout.into(),
         }
     }
@@ -168,6 +168,11 @@ impl Member {
     /// The version of the db file's schema. `None` if there is no cluster version yet, or if it is below 3.6.
     pub fn storage_version(&self) -> Option<String> {
         self.cluster_version().and_then(|cluster| version::storage(&cluster).map(str::to_owned))
+    }
+
+    /// The storage version for operators. As in etcd, it is 3.5.0 in a cluster of 3.5, although the file names none.
+    pub(crate) fn reported_storage_version(&self) -> Option<String> {
+        self.storage_version().or_else(|| self.cluster_version().filter(|cluster| cluster.starts_with("3.5.")))
     }
 
     /// Returns true if this member knows a leader, and is able to follow it.

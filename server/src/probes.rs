@@ -63,7 +63,7 @@ impl Probes for MemberProbes {
 
     fn versions(&self) -> Versions {
         let cluster = self.member.cluster_version();
-        Versions { server: version::SERVER.into(), storage: self.member.storage_version(), cluster }
+        Versions { server: version::SERVER.into(), storage: self.member.reported_storage_version(), cluster }
     }
 
     fn metrics(&self) -> Vec<MetricFamily> {

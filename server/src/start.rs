@@ -153,7 +153,8 @@ async fn start_from_files(
         if would_mix_clusters(&task_config, &state, &log)? {
             return Err(StartError::ForeignLog { log: task_config.wal_path(), db: db.path().to_owned() });
         }
-        let repairs = repair_members(&task_config, &mut state, &log)?;
+        let mut repairs = repair_members(&task_config, &mut state, &log)?;
+        repairs.extend(state.repair_storage_version());
         // Once the log has moved on, a db file with other members counts as that of another cluster.
         files::write_repairs(&db, &repairs, &state)?;
         log.catch_up_with_db(&state.applied, state.term, &state.membership)?;

@@ -1,5 +1,7 @@
 //! Clusters of real processes: members are killed, replaced, moved between etcd and Forebay, and lose nothing.
 
+use std::time::Duration;
+
 use anyhow::Context as _;
 use forebay_conformance::{
     cluster::{Cluster, SLOW_ELECTIONS},
@@ -11,7 +13,9 @@ use forebay_loadtest::{
     client::Target,
     process::{Process, free_address},
 };
-use forebay_proto::etcdserverpb::{PutRequest, RangeRequest, kv_client::KvClient};
+use forebay_proto::etcdserverpb::{
+    DowngradeRequest, PutRequest, RangeRequest, downgrade_request::DowngradeAction, kv_client::KvClient,
+};
 
 use crate::harness::tests;
 
@@ -25,6 +29,7 @@ tests! {
     Light members_and_an_etcd_start_a_cluster_through_a_discovery_service;
     Light a_member_that_lags_far_behind_gets_a_snapshot;
     Light a_learner_is_promoted_and_a_removed_member_ends_by_itself;
+    Light etcd_3_6_joins_after_a_downgrade;
     Light clients_of_each_release_avoid_a_learner_among_their_endpoints;
     Light a_member_with_too_low_a_limit_of_learners_does_not_start;
     Light after_a_restore_into_a_larger_cluster_all_members_vote = restore_into_a_larger_cluster("3.7/etcdutl");
@@ -160,6 +165,25 @@ async fn a_learner_is_promoted_and_a_removed_member_ends_by_itself() -> anyhow::
     let last = log.lines().last().unwrap_or_default();
     assert!(last.contains("the member has been permanently removed from the cluster"), "{log}");
     Ok(())
+}
+
+async fn etcd_3_6_joins_after_a_downgrade() -> anyhow::Result<()> {
+    let etcd = TargetKind::Etcd(Release::V3_6_14);
+    require(&[TargetKind::Server, etcd])?;
+    let mut cluster = Cluster::unstarted(&[TargetKind::Server])?;
+    cluster.set_server_args(&["--hold-cluster-version"]);
+    cluster.spawn(0)?;
+    cluster.wait_until_serving().await?;
+    for (storage, action) in [("3.7.0", DowngradeAction::Enable), ("3.6.0", DowngradeAction::Cancel)] {
+        while cluster.members[0].status().await?.storage_version != storage {
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+        let request = DowngradeRequest { action: action as i32, version: "3.6.0".into() };
+        cluster.members[0].maintenance().downgrade(request).await?;
+    }
+    let joined = cluster.join(0, etcd, false).await?;
+    cluster.put(joined, "a", "1").await?;
+    cluster.agree().await.map(drop)
 }
 
 async fn clients_of_each_release_avoid_a_learner_among_their_endpoints() -> anyhow::Result<()> {

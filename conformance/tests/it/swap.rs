@@ -37,6 +37,7 @@ tests! {
     Light v2_keys_outlast_a_start_from_a_log_with_an_upgrade = within(start_with_v2_key(Release::V3_5_33, 0));
     Light a_directory_that_four_releases_wrote_and_one_downgraded_moves_here_and_back;
     Light etcd_3_6_goes_on_after_the_server_has_downgraded;
+    Light a_held_member_undoes_a_mistaken_migration;
     Light a_member_that_etcd_3_4_refused_to_add_gets_no_vote;
     Light a_member_that_moved_under_etcd_3_5_1_keeps_its_new_urls;
     Light a_learner_that_moved_under_etcd_3_4_gets_no_vote = within(moved_learner(Release::V3_4));
@@ -255,6 +256,26 @@ async fn etcd_3_6_goes_on_after_the_server_has_downgraded() -> anyhow::Result<()
         target.stop().await?;
         target.restart_as(etcd, &[]).await?;
         assert_state_kept(&target, before, "after the downgrade").await
+    })
+    .await
+}
+
+async fn a_held_member_undoes_a_mistaken_migration() -> anyhow::Result<()> {
+    within(async {
+        let etcd = TargetKind::Etcd(Release::V3_5_33);
+        require(&[etcd, TargetKind::Server])?;
+        let mut target = Target::start(etcd, &[]).await?;
+        wait_for_own_cluster_version(&target).await?;
+        write(&target, "with 3.5").await?;
+        target.stop().await?;
+        let data_dir = format!("--data-dir={}", target.data_dir().display());
+        Tool::ours(&["utl"])?.run(&["migrate", "--target-version=3.7", &data_dir])?;
+        target.restart_as(TargetKind::Server, &["--hold-cluster-version"]).await?;
+        storage_becomes(&target, "3.5.0").await?;
+        target.stop().await?;
+        let migrated = Tool::ours(&["utl"])?.run(&["migrate", "--target-version=3.5", &data_dir])?;
+        assert!(migrated.contains("up-to-date"), "{migrated}");
+        Ok(())
     })
     .await
 }

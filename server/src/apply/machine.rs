@@ -249,10 +249,7 @@ impl ReplicatedState {
         }
         self.publish_cluster_state();
         self.ops.push(BackendOp::Put(schema::cluster_version(version)));
-        self.ops.push(match version::storage(version) {
-            Some(version) => BackendOp::Put(schema::storage_version(version)),
-            None => BackendOp::Delete { bucket: schema::META, key: schema::STORAGE_VERSION.to_vec() },
-        });
+        self.ops.push(BackendOp::storage_version(version::storage(version)));
     }
 
     /// Updates the leases and the usage of quotas after a write.

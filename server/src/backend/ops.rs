@@ -23,6 +23,14 @@ pub enum BackendOp {
 }
 
 impl BackendOp {
+    /// Sets the version of the file's schema, or removes it.
+    pub(crate) fn storage_version(version: Option<&str>) -> BackendOp {
+        match version {
+            Some(version) => BackendOp::Put(schema::storage_version(version)),
+            None => BackendOp::Delete { bucket: schema::META, key: schema::STORAGE_VERSION.to_vec() },
+        }
+    }
+
     /// The number of values in the file that this changes.
     pub(super) fn changes(&self) -> usize {
         match self {

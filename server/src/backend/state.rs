@@ -10,7 +10,7 @@ use forebay_storage::{
     snap::Membership,
 };
 
-use super::load::LoadedKeys;
+use super::{BackendOp, load::LoadedKeys};
 use crate::{
     lease::{LeaseRules, Lessor},
     maintenance::alarms::Alarms,
@@ -27,6 +27,7 @@ pub(crate) struct StoredState {
     pub(crate) membership: Membership,
     /// The target version of a running downgrade.
     pub(crate) downgrade: Option<String>,
+    storage_version: Option<String>,
     pub(crate) applied: raft::AppliedPosition,
     pub(crate) term: u64,
     /// The revision of a compaction that was accepted but not finished.
@@ -37,6 +38,13 @@ impl StoredState {
     /// Returns true if the cluster's version is unknown or below 3.6, so that etcd may have used its v2 store.
     pub(crate) fn is_before_3_6(&self) -> bool {
         self.membership.cluster_version.as_deref().and_then(version::storage).is_none()
+    }
+
+    /// Returns the change that makes the file's storage version follow the cluster's, if it does not. After a mistaken
+    /// `utl migrate`, it would lock out the etcd that the cluster's version allows.
+    pub(crate) fn repair_storage_version(&self) -> Option<BackendOp> {
+        let wanted = version::storage(self.membership.cluster_version.as_deref()?);
+        (self.storage_version.as_deref() != wanted).then(|| BackendOp::storage_version(wanted))
     }
 }
 
@@ -80,6 +88,7 @@ impl StoredState {
             alarms: Alarms::default(),
             membership: Membership::default(),
             downgrade: None,
+            storage_version: None,
             applied: raft::AppliedPosition::default(),
             term: 0,
             unfinished: None,
@@ -122,16 +131,25 @@ impl StoredState {
         let (membership, downgrade) = (schema::read_membership(txn)?, schema::read_downgrade(txn)?);
         let applied = raft::AppliedPosition { index, conf_state: schema::read_conf_state(txn)? };
         let auth = schema::read_auth(txn)?;
-        let versions = [
-            ("storage version", &schema::read_storage_version(txn)?),
-            ("cluster version", &membership.cluster_version),
-        ];
+        let storage_version = schema::read_storage_version(txn)?;
+        let versions = [("storage version", &storage_version), ("cluster version", &membership.cluster_version)];
         for (what, version) in versions {
             let version = version.as_deref().and_then(Version::parse);
             if let Some(found) = version.filter(|found| found.minor() > Version::server().minor()) {
                 return Err(StateError::Newer { what, found });
             }
         }
-        Ok(StoredState { keyspace, lessor, auth, alarms, membership, downgrade, applied, term, unfinished })
+        Ok(StoredState {
+            keyspace,
+            lessor,
+            auth,
+            alarms,
+            membership,
+            downgrade,
+            storage_version,
+            applied,
+            term,
+            unfinished,
+        })
     }
 }

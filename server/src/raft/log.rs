@@ -125,11 +125,22 @@ impl Log {
         }
         let mut forgotten = 0;
         while forgotten < applied && (applied - forgotten > entries_max || self.bytes > bytes_max) {
-            let entry = self.entries.pop_front().expect("applied entries are in the log");
-            self.bytes -= bytes_of(&entry);
-            (self.base_index, self.base_term) = (entry.index, entry.term);
+            self.forget_oldest();
             forgotten += 1;
         }
+    }
+
+    /// Removes the cluster's first entry if it is applied, so that new members get a snapshot instead of the whole log.
+    pub(super) fn compact_first_entry(&mut self) {
+        if self.base_index == 0 && self.applied_index > 0 {
+            self.forget_oldest();
+        }
+    }
+
+    fn forget_oldest(&mut self) {
+        let entry = self.entries.pop_front().expect("applied entries are in the log");
+        self.bytes -= bytes_of(&entry);
+        (self.base_index, self.base_term) = (entry.index, entry.term);
     }
 
     /// The index of the last entry, or the base index if there are no entries.

@@ -430,6 +430,11 @@ impl Node {
         self.raw.mut_store().compact(entries_max, bytes_max);
     }
 
+    /// See [`Log::compact_first_entry`].
+    pub(super) fn compact_first_entry(&mut self) {
+        self.raw.mut_store().compact_first_entry();
+    }
+
     pub(super) fn conf_state(&self) -> raftpb::ConfState {
         translate::conf_state_from_library(self.raw.store().conf_state())
     }

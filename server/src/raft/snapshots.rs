@@ -148,6 +148,10 @@ impl<S: StateMachine, T: Transport> Driver<S, T> {
 
     /// Removes the applied entries that are too old to keep for followers.
     pub(super) fn compact_log(&mut self) {
+        // An etcd that joins after a downgrade would stop at the entry that set the newer version.
+        if self.state_machine.snapshot_needed_at() > 0 {
+            self.node.compact_first_entry();
+        }
         let (node, config, is_needed) = (&mut self.node, &self.config, self.transfers.need_entries());
         match is_needed && self.state_machine.has_spare_memory() {
             true => node.compact(u64::MAX, config.transfer_bytes_max),

@@ -62,7 +62,7 @@ pub(super) async fn status(member: &Member, request: Request) -> Result<Response
         errors,
         db_size_in_use: sizes.in_use as i64,
         is_learner: member.is_learner(),
-        storage_version: member.storage_version().unwrap_or_default(),
+        storage_version: member.reported_storage_version().unwrap_or_default(),
         db_size_quota: member.config().quota_backend_bytes.map_or(0, |bytes| bytes as i64),
         downgrade_info: Some(downgrade_info(member)),
     }))
