@@ -94,6 +94,8 @@ pub struct WatchStream {
     replies: VecDeque<WatcherReply>,
     /// Number of replies to progress requests that are still in the mailbox.
     progress_due: usize,
+    /// The revision of the last progress notice for the whole stream.
+    progress_sent: i64,
     taken: VecDeque<MailboxItem>,
     /// Unsynced watchers, in the order in which they read the history.
     reading: VecDeque<u32>,
@@ -139,6 +141,7 @@ impl WatchStream {
             next_id: 0,
             replies: VecDeque::new(),
             progress_due: 0,
+            progress_sent: 0,
             taken: VecDeque::new(),
             reading: VecDeque::new(),
             reads_left: 0,
@@ -227,6 +230,7 @@ impl WatchStream {
             sync,
             start_revision: request.start_revision,
             created_at: joined.revision,
+            sent_revision: joined.revision,
             has_long_past: false,
             periodic_progress: if request.progress_notify { PeriodicProgress::Quiet } else { PeriodicProgress::Off },
             scanned: ScanCount::default(),
@@ -259,6 +263,7 @@ impl WatchStream {
     pub fn cancel(&mut self, id: i64) {
         let Some(handle) = self.ids.remove(&id) else { return };
         let watcher = self.watchers.retire(handle);
+        let has_lasting_feed = matches!(watcher.sync, SyncState::Fed { lasting: true, .. });
         match watcher.sync.entry() {
             Some(entry) => self.shared.state.lock().leave(entry),
             None => self.shared.state.lock().forget_ended(),
@@ -267,6 +272,9 @@ impl WatchStream {
         let queued = self.mailbox.left() + self.taken.len() + self.reading.len() + self.paused.len();
         if queued <= self.watchers.retired() * PURGED_PER_CANCEL {
             self.purge_cancelled();
+        }
+        if has_lasting_feed {
+            self.release_stream_progress(i64::MAX);
         }
         let revision = self.current();
         self.replies.push_back(WatcherReply::Canceled { id, revision });

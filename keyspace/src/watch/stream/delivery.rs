@@ -65,7 +65,7 @@ impl WatchStream {
         let shared = is_shared.then(|| filter.share(batch, std::mem::take(&mut range)));
         let due = PendingResponse { to: watcher.target, revision, bytes, origin: EventSource::Hub, shared };
         if self.outbox.respond(due, filter.events(batch, range), base, out) {
-            watcher.got_events();
+            watcher.got_events(revision);
         }
     }
 
@@ -101,15 +101,23 @@ impl WatchStream {
         if !holds {
             return self.hold_progress(scope, revision);
         }
-        if revision >= self.outbox.revision() {
+        // A notice must not go back before a message that its watchers have received meanwhile.
+        let sent = match scope {
+            ProgressScope::Watcher(handle) => {
+                let sent = &mut self.watchers[handle].sent_revision;
+                *sent = revision.max(*sent);
+                self.progress_sent.max(*sent)
+            }
+            _ => self.outbox.revision(),
+        };
+        if revision >= sent {
             self.outbox.write_reply(&WatcherReply::Progress { id, revision }, base, out);
-            return;
-        }
-        // Meanwhile a created message with a newer revision was sent, and a notice must not go back before it. So
-        // request another notice, which will have that newer revision.
-        match scope {
-            ProgressScope::Stream => self.request_progress(),
-            ProgressScope::Watcher(_) | ProgressScope::Feed(_) => {}
+            if scope == ProgressScope::Stream {
+                self.progress_sent = revision;
+            }
+        } else if scope == ProgressScope::Stream {
+            // The next notice will have the newer revision.
+            self.request_progress();
         }
     }
 
@@ -138,7 +146,13 @@ impl WatchStream {
             watcher.periodic_progress = PeriodicProgress::Due;
             self.taken.push_back(MailboxItem::Progress { scope: ProgressScope::Watcher(handle), revision });
         }
-        // Checks this watcher first, so that most items do not scan the others.
+        self.release_stream_progress(next);
+    }
+
+    /// Queues the notices for the whole stream that are below `next`, and that all feeds have passed.
+    pub(super) fn release_stream_progress(&mut self, next: i64) {
+        let Some(feeds) = &mut self.feeds else { return };
+        // Checks `next` first, so that most items do not scan the watchers.
         let has_passed = |revision| {
             let is_behind = |sync| matches!(sync, SyncState::Fed { next, .. } if next <= revision);
             revision < next && !self.watchers.iter().any(|(_, watcher)| is_behind(watcher.sync))
@@ -203,15 +217,16 @@ impl WatchStream {
         watcher.has_long_past |= is_past && slice.has_most_revisions();
         let filter = watcher.filter(|| slice.compacted);
         let bytes = slice.bytes(filter);
+        let revision = watcher.header_revision(slice.next - 1);
         let due = PendingResponse {
             to: watcher.target,
-            revision: watcher.header_revision(slice.next - 1),
+            revision,
             bytes,
             shared: slice.shared(filter),
             origin: EventSource::History(next),
         };
         if self.outbox.respond(due, slice.events(filter), base, out) {
-            watcher.got_events();
+            watcher.got_events(revision);
         }
         if is_past {
             self.past_bytes += bytes;
@@ -261,7 +276,7 @@ impl WatchStream {
                 let (origin, revision) = (EventSource::Feed(feed_id), watcher.header_revision(upto));
                 let due = PendingResponse { to: watcher.target, revision, bytes, origin, shared: None };
                 if self.outbox.respond(due, shown, base, out) {
-                    watcher.got_events();
+                    watcher.got_events(revision);
                 }
                 next.max(upto + 1)
             }

@@ -19,6 +19,8 @@ pub(super) struct Watcher {
     pub(super) start_revision: i64,
     /// The store's revision when the watcher was created. Revisions up to it count as the past.
     pub(super) created_at: i64,
+    /// The highest revision in the headers of its responses.
+    pub(super) sent_revision: i64,
     /// True once its past has not fitted into one response. As in etcd, its headers then have at least `created_at`.
     pub(super) has_long_past: bool,
     pub(super) periodic_progress: PeriodicProgress,
@@ -95,7 +97,9 @@ impl Watcher {
         if synced { self.start_revision } else { i64::MAX }
     }
 
-    pub(super) fn got_events(&mut self) {
+    /// Notes a response with events, whose header has this revision.
+    pub(super) fn got_events(&mut self, revision: i64) {
+        self.sent_revision = self.sent_revision.max(revision);
         if self.periodic_progress == PeriodicProgress::Quiet {
             self.periodic_progress = PeriodicProgress::Busy;
         }

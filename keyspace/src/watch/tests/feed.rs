@@ -320,3 +320,46 @@ fn a_progress_request_on_a_busy_stream_stops_waiting_for_a_feed() {
     awaited.dedup();
     assert_eq!(awaited, [2, 3, 4], "the request, and two repetitions");
 }
+
+#[test]
+fn b13_a_quiet_unmirrored_watcher_gets_periodic_progress_beside_a_busy_one() {
+    let world = World::new();
+    let mut client = world.open();
+    client.stream.create_unmirrored(&WatchCreateRequest { progress_notify: true, ..on_key("elsewhere") });
+    let feed_id = opened(&mut client);
+    client.create(on_key("a"));
+    let revision = world.put("a", "1");
+    client.stream.tick_progress();
+    client.read();
+    world.put("a", "2");
+    assert_eq!(client.shown(), ["1@3 a=2@3"]);
+    client.stream.feed(feed_id, FeedItem::Progress(revision));
+    assert_eq!(client.shown(), ["0@2"]);
+}
+
+#[test]
+fn b01_a_periodic_notice_that_waited_for_a_feed_does_not_follow_a_newer_event() {
+    let world = World::new();
+    let mut client = world.open();
+    client.stream.create_unmirrored(&WatchCreateRequest { progress_notify: true, ..on_key("elsewhere") });
+    let feed_id = opened(&mut client);
+    client.read();
+    world.put("a", "1");
+    client.stream.tick_progress();
+    world.put("a", "2");
+    client.stream.feed(feed_id, FeedItem::Events(Events::new(&[event("elsewhere", Some("x"), 3, 1, 3)]).unwrap()));
+    assert_eq!(client.shown(), ["0@3 elsewhere=x@3"]);
+}
+
+#[test]
+fn b13_a_progress_request_stops_waiting_for_a_cancelled_watcher() {
+    let world = World::new();
+    let mut client = world.open();
+    client.stream.create_unmirrored(&on_key("elsewhere"));
+    client.create(on_key("a"));
+    world.put("b", "1");
+    client.stream.request_progress();
+    assert_eq!(client.shown(), ["0@1 created", "1@1 created"]);
+    client.stream.cancel(0);
+    assert_eq!(client.shown(), ["0@2 canceled", "-1@2"]);
+}
