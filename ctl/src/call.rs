@@ -6,7 +6,6 @@ use std::{
     io,
     os::unix::ffi::OsStringExt as _,
     rc::Rc,
-    sync::Once,
     time::{Duration, Instant},
 };
 
@@ -51,18 +50,10 @@ impl Call {
     }
 
     /// Like [`Call::print`], for a command that has started the [`output_thread`].
-    ///
-    /// The command holds a lease, so it only warns if the disk of its output is full or its terminal is gone.
+    /// It holds a lease, so it outlasts an output that fails.
     pub async fn print_async(&self, answer: &impl Printable) -> CommandResult {
         let page = self.printer()?.page(answer, Style::stdout())?;
-        match output_thread::run(move || page.print()).await {
-            Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
-                static WARNING: Once = Once::new();
-                WARNING.call_once(|| screen::print_error(&format!("Warning: cannot write the output: {error}")));
-                Ok(())
-            }
-            printed => Ok(printed?),
-        }
+        Ok(output_thread::run(move || page.print_or_warn()).await?)
     }
 
     /// Returns the deadline for a request, from `--command-timeout`.

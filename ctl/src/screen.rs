@@ -7,6 +7,7 @@
 use std::{
     fmt::Write as _,
     io::{self, IsTerminal as _, Write as _},
+    sync::Once,
     time::{Duration, Instant},
 };
 
@@ -113,6 +114,19 @@ impl Page {
             }
         }
         Ok(())
+    }
+
+    /// Like [`Page::print`], for a command whose work is more than its output. If the disk is full or the terminal is
+    /// gone, it warns once and succeeds. A closed pipe is still an error.
+    pub fn print_or_warn(&self) -> io::Result<()> {
+        match self.print() {
+            Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
+                static WARNING: Once = Once::new();
+                WARNING.call_once(|| print_error(&format!("Warning: cannot write the output: {error}")));
+                Ok(())
+            }
+            printed => printed,
+        }
     }
 
     /// Prints the text to standard error. Errors are ignored.

@@ -52,6 +52,7 @@ tests! {
     Light a_txn_outlasts_a_restart_while_it_is_typed;
     Light a_closed_pipe_is_not_a_success;
     Light a_lease_is_renewed_although_the_output_cannot_be_written;
+    Light a_watch_runs_its_command_although_the_output_cannot_be_written;
     Light a_pipe_that_does_not_block_gets_all_output;
     Light a_lock_whose_renewals_have_ended_runs_no_command;
     Light a_dial_timeout_of_zero_is_no_limit;
@@ -257,6 +258,21 @@ async fn a_lease_is_renewed_although_the_output_cannot_be_written() -> anyhow::R
     lock.args(["ctl", "lock", "--ttl=24", "--dial-timeout=60s", "name", "--endpoints", &target.url()]);
     let _lock = KillOnDrop(lock.stdout(std::fs::File::create("/dev/full")?).stderr(Stdio::null()).spawn()?);
     wait_for("the second renewal", async || Ok(renewals(&target).await? >= 2)).await
+}
+
+async fn a_watch_runs_its_command_although_the_output_cannot_be_written() -> anyhow::Result<()> {
+    require(&[TargetKind::Server])?;
+    let (target, dir) = (Target::start(TargetKind::Server, &[]).await?, tempfile::tempdir()?);
+    assert_eq!(run(&target.url(), &["put", "key", "value", "--command-timeout=60s"], "")?.0, Some(0));
+    let watch = |command: &[&str]| {
+        let mut watch = Command::new(peers::forebay()?);
+        watch.args(["ctl", "watch", "key", "--rev=1", "--dial-timeout=60s", "--endpoints", &target.url()]);
+        watch.args(command).current_dir(&dir).stdout(std::fs::File::create("/dev/full")?).stderr(Stdio::null());
+        anyhow::Ok(KillOnDrop(watch.spawn()?))
+    };
+    assert_eq!(exit_code(&mut watch(&[])?.0).await?, Some(1));
+    let _watch = watch(&["--", "touch", "ran"])?;
+    wait_for("the command", async || Ok(dir.path().join("ran").exists())).await
 }
 
 async fn a_pipe_that_does_not_block_gets_all_output() -> anyhow::Result<()> {

@@ -1,6 +1,9 @@
 //! `watch`: prints events, also of several watches at once, or runs a command for each event.
 
-use std::{io::BufRead as _, rc::Rc};
+use std::{
+    io::{self, BufRead as _},
+    rc::Rc,
+};
 
 use bytes::Bytes;
 use forebay_proto::{etcdserverpb::WatchCreateRequest, prefix_end};
@@ -17,7 +20,8 @@ use crate::{
     client::{Client, WatchEvents, WatchMessage, WithoutLeader},
     outcome::{CommandResult, Failure, status},
     print::{Printer, event},
-    process, screen,
+    process,
+    screen::{self, Page, Style},
     spec::CommandPath,
 };
 
@@ -96,13 +100,15 @@ async fn follow(
 ) -> CommandResult {
     let mut messages = WatchEvents::new(client, asked.create, WithoutLeader::End).read_ahead(progress);
     // The output of a command must follow the events that it ran for.
-    let batch_max = if asked.command.is_empty() { 256 } else { 1 };
+    let has_command = !asked.command.is_empty();
+    let batch_max = if has_command { 1 } else { 256 };
+    let write = if has_command { Page::print_or_warn } else { Page::print };
     let mut batch = Vec::new();
     while messages.recv_many(&mut batch, batch_max).await > 0 {
         // A full pipe must not block the thread that receives.
         let printing =
-            spawn_blocking(move || batch.iter().try_for_each(|message| print(printer, message)).map(|()| batch));
-        batch = printing.await.map_err(std::io::Error::other)??;
+            spawn_blocking(move || batch.iter().try_for_each(|message| print(printer, message, write)).map(|()| batch));
+        batch = printing.await.map_err(io::Error::other)??;
         for message in batch.drain(..) {
             execute(&asked.command, &message).await?;
         }
@@ -110,15 +116,17 @@ async fn follow(
     Ok(())
 }
 
-fn print(printer: Printer, message: &WatchMessage) -> CommandResult {
+fn print(printer: Printer, message: &WatchMessage, write: fn(&Page) -> io::Result<()>) -> CommandResult {
     match &message.error {
         Some(error) => screen::print_error(&format!("watch was canceled ({error})")),
         None if message.response.events.is_empty() => {
-            screen::print_line(&format!("progress notify: {}", revision(message)))?;
+            let mut page = Page::new(Style::stdout());
+            page.line(format!("progress notify: {}", revision(message)));
+            write(&page)?;
         }
         None => {}
     }
-    printer.print(message)
+    Ok(write(&printer.page(message, Style::stdout())?)?)
 }
 
 fn revision(message: &WatchMessage) -> i64 {
@@ -155,7 +163,7 @@ async fn interactive(call: &Rc<Call>, keys: &[Bytes]) -> CommandResult {
     let (sender, mut lines) = mpsc::unbounded_channel();
     // This needs a separate thread, because a thread that reads from a terminal cannot be stopped.
     std::thread::spawn(move || {
-        let mut input = std::io::stdin().lock();
+        let mut input = io::stdin().lock();
         loop {
             let mut line = Vec::new();
             match input.read_until(b'\n', &mut line) {
