@@ -280,6 +280,10 @@ mod tests {
         assert_eq!(line(&entry(0, b"")), "   2\t        77\tnorm\t");
         assert_eq!(line(&entry(0, b"\xcf")), "   2\t        77\tnorm\t???");
         assert_eq!(line(&entry(0, b"\x08\x07")), "   2\t        77\tnorm\tID:7");
+        // A put with an unknown group that ends with another number, which only etcd can skip.
+        let odd_put = entry(0, b"\x22\x05\x0a\x01k\x7b\x74");
+        assert_eq!(line(&odd_put), line(&entry(0, b"\x22\x03\x0a\x01k")));
+        assert!(Filter::read("IRRPut").unwrap().wants(&odd_put));
         let change = ConfChange { r#type: Some(1), node_id: Some(0xab), ..ConfChange::default() }.encode_to_vec();
         assert_eq!(line(&entry(1, &change)), "   2\t        77\tconf\tmethod=ConfChangeRemoveNode id=ab");
         assert_eq!(line(&entry(1, b"\xff")), "   2\t        77\tconf\t???");

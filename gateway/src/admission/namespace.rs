@@ -18,9 +18,9 @@ use forebay_edge::{
 };
 use forebay_policies::{Namespace, Rpc, prefix};
 use forebay_proto::{
-    Error, KeyRange, decode_txn, encode_txn,
+    Error, KeyRange, decode_txn, each_part, encode_txn,
     etcdserverpb::{
-        AlarmRequest, Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, WatchRequest,
+        AlarmRequest, DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest, WatchRequest,
         alarm_request::AlarmAction, request_op::Request, watch_request::RequestUnion,
     },
     quotas::HOLD,
@@ -184,20 +184,13 @@ impl ClientNamespace {
     }
 
     fn txn_in(&self, txn: &mut TxnRequest) {
-        for Compare { key, range_end, .. } in &mut txn.compare {
-            self.pair_in(key, range_end);
-        }
-        for RequestOp { request } in txn.success.iter_mut().chain(&mut txn.failure) {
-            match request {
-                Some(Request::RequestRange(range)) => self.required_pair_in(&mut range.key, &mut range.range_end),
-                Some(Request::RequestPut(put)) => self.required_pair_in(&mut put.key, &mut Bytes::new()),
-                Some(Request::RequestDeleteRange(delete)) => {
-                    self.required_pair_in(&mut delete.key, &mut delete.range_end);
-                }
-                Some(Request::RequestTxn(txn)) => self.txn_in(txn),
-                None => {}
-            }
-        }
+        let mut operation_in = |operation: &mut Request| match operation {
+            Request::RequestRange(range) => self.required_pair_in(&mut range.key, &mut range.range_end),
+            Request::RequestPut(put) => self.required_pair_in(&mut put.key, &mut Bytes::new()),
+            Request::RequestDeleteRange(delete) => self.required_pair_in(&mut delete.key, &mut delete.range_end),
+            Request::RequestTxn(_) => unreachable!("only the parts of a nested txn are visited"),
+        };
+        each_part(txn, &mut operation_in, &mut |compare| self.pair_in(&mut compare.key, &mut compare.range_end));
     }
 
     fn leader_in(&self, leader: &mut LeaderKey) {
@@ -208,7 +201,7 @@ impl ClientNamespace {
 
 #[cfg(test)]
 mod tests {
-    use forebay_proto::etcdserverpb::WatchCreateRequest;
+    use forebay_proto::etcdserverpb::{Compare, RequestOp, WatchCreateRequest};
 
     use super::*;
 

@@ -227,7 +227,10 @@ async fn a_sort_that_changes_nothing_does_not_make_etcd_read_beyond_the_limit() 
         ..Default::default()
     };
     let txn = |request| TxnRequest { failure: vec![RequestOp { request: Some(request) }], ..Default::default() };
-    let nested = |range| txn(Request::RequestTxn(txn(Request::RequestRange(range)))).encode_to_vec();
+    // prost's own decoder stops at a depth of 50.
+    let nested = |range| {
+        (1..60).fold(txn(Request::RequestRange(range)), |inner, _| txn(Request::RequestTxn(inner))).encode_to_vec()
+    };
     for (order, target, forwarded) in [
         (SortOrder::Ascend, SortTarget::Key, SortOrder::None),
         (SortOrder::Descend, SortTarget::Key, SortOrder::Descend),
