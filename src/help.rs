@@ -310,7 +310,7 @@ NO_COLOR disables colors in console logs. Logs that do not go to a terminal neve
 
 const CONFIG_FILE: &str = "Configuration file
 
-YAML or JSON with the flags' names as keys:
+YAML or JSON. A key is the name of its flag, unless the flag's help names another:
 
   name: m1
   data-dir: /var/lib/etcd
@@ -347,6 +347,9 @@ fn page<S>(usage: &str, flags: &[Flag<S>], mut defaults: S) -> String {
             let _ = write!(page, "\n{group}:\n");
         }
         let _ = write!(page, "  --{} '{}'\n    {}\n", flag.name, flag.slot.show(&mut defaults), flag.help);
+        if let Some(key) = flag.key.filter(|key| *key != flag.name) {
+            let _ = writeln!(page, "    Key in the configuration file: {key}");
+        }
         if flag.name == "feature-gates" {
             for gate in gates::describe() {
                 let _ = writeln!(page, "      {gate}");

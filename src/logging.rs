@@ -11,6 +11,7 @@ mod repeats;
 mod rotation;
 
 use std::{
+    collections::BTreeSet,
     fmt,
     fs::File,
     io::{self, IsTerminal},
@@ -114,12 +115,26 @@ pub enum LogOutput {
 
 impl LogOutput {
     /// Parses an output by etcd's names. systemd writes stderr to the journal, so `systemd/journal` is stderr too.
-    pub fn parse(text: &str) -> LogOutput {
+    fn parse(text: &str) -> LogOutput {
         match text {
             "default" | "stderr" | "systemd/journal" => LogOutput::Stderr,
             "stdout" => LogOutput::Stdout,
             path => LogOutput::File(PathBuf::from(path.trim_prefix("file://"))),
         }
+    }
+
+    /// Parses the values of `--log-outputs`. Without any, the log goes to standard error.
+    pub fn parse_list(texts: &BTreeSet<String>) -> Vec<LogOutput> {
+        if texts.is_empty() {
+            vec![LogOutput::Stderr]
+        } else {
+            texts.iter().map(|text| LogOutput::parse(text)).collect()
+        }
+    }
+
+    /// Returns true if lines go to standard output, by its name or by its path.
+    pub fn is_stdout(&self) -> bool {
+        *self == LogOutput::Stdout || *self == LogOutput::File("/dev/stdout".into())
     }
 }
 

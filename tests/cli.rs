@@ -298,6 +298,14 @@ fn flags_that_several_commands_have_are_written_in_the_same_way() {
 }
 
 #[test]
+fn a_member_that_has_restarted_itself_takes_no_empty_pipe_for_its_configuration() {
+    let args = ["up", "--config-file=/dev/stdin", "--print-config"];
+    assert_eq!(run(&args).status, Some(0));
+    let restarted = run_as("forebay", &args, &[("RESTARTED_BY_FOREBAY", "1")]);
+    assert!(restarted.status == Some(1) && restarted.stderr.contains("not a regular file"), "{}", restarted.stderr);
+}
+
+#[test]
 fn output_that_cannot_be_written_is_reported() {
     for command in ["version", "openapi"] {
         let full = std::fs::File::create("/dev/full").unwrap();
@@ -317,6 +325,7 @@ fn a_signal_removes_the_temporary_copy_of_a_database() {
         ("--default-signal=HUP", &[Signal::TERM][..]),
         ("--default-signal=HUP", &[Signal::HUP]),
         ("--ignore-signal=HUP", &[Signal::HUP, Signal::TERM]),
+        ("--default-signal=USR1,USR2", &[Signal::USR1, Signal::USR2, Signal::TERM]),
     ] {
         let (dir, silent) = (tempfile::tempdir().unwrap(), TcpListener::bind("127.0.0.1:0").unwrap());
         let flags =

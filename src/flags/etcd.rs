@@ -9,7 +9,7 @@ use super::{
     server::{self, ServerSettings, SourcedSettings},
     server_config::ServerConfig,
     syntax,
-    table::Flag,
+    table::{Flag, Replacement},
 };
 use crate::{logging::Level, suggest};
 
@@ -49,7 +49,10 @@ pub fn load(
     let input = if settings.config_file.is_empty() {
         let mut given = names(&flags, &parsed.set);
         let typed: Vec<&str> = parsed.set.iter().map(|index| flags[*index].name).collect();
+        // The command line is applied last, because a variable such as `ETCD_DEBUG` sets the value of another flag.
+        let mut settings = ServerSettings::default();
         environment(&flags, &typed, &mut settings, &mut given, env, &mut notices)?;
+        syntax::parse(&flags, &mut settings, args);
         SourcedSettings { settings, given, from_file: false, default_host }
     } else {
         let is_held_by_flag = settings.hold_cluster_version;
@@ -85,9 +88,14 @@ fn environment(
     let mut conflicts = Vec::new();
     let variables: Vec<String> = flags.iter().map(|flag| variable(flag.name)).collect();
     let on_command_line = given.clone();
-    for (name, value) in env.iter().filter(|(name, _)| name.starts_with(PREFIX)) {
-        let found = variables.iter().position(|known| known == name).map(|index| &flags[index]);
-        let Some(flag) = found else {
+    let flag_of = |name: &str| variables.iter().position(|known| known == name).map(|index| &flags[index]);
+    let mut own: Vec<_> = env.iter().filter(|(name, _)| name.starts_with(PREFIX)).collect();
+    // Variables of removed flags come first, so that current ones override them.
+    own.sort_by_key(|(name, _)| {
+        !matches!(flag_of(name).and_then(|flag| flag.replacement), Some(Replacement::Advice(_)))
+    });
+    for (name, value) in own {
+        let Some(flag) = flag_of(name) else {
             // The value is left out, because a misspelled variable may hold a password.
             let warning =
                 Notice::new(Level::Warn, "unrecognized environment variable").with("environment-variable", name);

@@ -16,7 +16,7 @@ use super::{
     Notice, go,
     table::{Flag, Replacement, Slot},
 };
-use crate::{logging::Level, suggest};
+use crate::{logging::Level, restart, suggest};
 
 /// A value in the file. Numbers stay text, because each setting parses its own.
 #[derive(Clone, Debug, PartialEq)]
@@ -34,7 +34,7 @@ pub enum Node {
 pub struct FileOutcome {
     /// Indexes of the flags that the file sets.
     pub set: Vec<usize>,
-    /// Keys that no flag has, each with the most similar known key.
+    /// Keys that no flag has, each with the key that was probably meant.
     pub unknown: Vec<(String, Option<&'static str>)>,
     /// Keys with an invalid value, each as a sentence that begins with the key.
     pub wrong: Vec<String>,
@@ -46,6 +46,11 @@ pub struct FileOutcome {
 
 /// Reads and parses a file. Errors of the operating system have the same text as in Go.
 pub fn read(path: &Path) -> Result<Node, String> {
+    // A pipe would now be empty, and a member with the default settings would found a new cluster.
+    if restart::has_happened() && path.metadata().is_ok_and(|metadata| !metadata.is_file()) {
+        let text = "cannot be read again after the restart for a snapshot, because it is not a regular file";
+        return Err(format!("{}: {text}; start the member again", path.display()));
+    }
     let bytes = std::fs::read(path).map_err(|error| {
         let verb = if error.kind() == io::ErrorKind::IsADirectory { "read" } else { "open" };
         format!("{verb} {}: {}", path.display(), os_text(&error))
@@ -126,7 +131,8 @@ pub fn apply<S>(flags: &[Flag<S>], settings: &mut S, tree: &Node, own_file: bool
             };
         }
         let known = flags.iter().filter(|flag| flag.replacement.is_none()).filter_map(|flag| flag.key);
-        applied.unknown.push((path.to_owned(), suggest::nearest(path, known)));
+        let key_of_flag = flags.iter().find(|flag| flag.name == path).and_then(|flag| flag.key);
+        applied.unknown.push((path.to_owned(), key_of_flag.or_else(|| suggest::nearest(path, known))));
         true
     });
     applied

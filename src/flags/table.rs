@@ -256,7 +256,7 @@ impl<S> Slot<S> {
                 *field(settings) = texts(items)?.into_iter().collect();
                 Ok(())
             }
-            (Slot::Urls(_) | Slot::Origins(_), Node::List(items)) if own_file => {
+            (Slot::Urls(_) | Slot::Origins(_) | Slot::Other(ValueSyntax::Text, _), Node::List(items)) if own_file => {
                 self.set(settings, &texts(items)?.join(","))
             }
             (Slot::Other(ValueSyntax::Bool, _) | Slot::Unused(ValueSyntax::Bool, _), node)

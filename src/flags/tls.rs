@@ -50,6 +50,14 @@ pub fn weak_suites_notice(weak_suites: &[&str]) -> Notice {
     .with("cipher-suites", weak_suites.join(","))
 }
 
+/// Returns a warning if a flag allows only the empty name, as after an unset variable in a template. etcd 3.4 and early
+/// 3.5 then allow every name.
+pub fn empty_name_notice(flag: &str, allowed: &[String]) -> Option<Notice> {
+    let text =
+        "the only allowed name is empty, so certificates with a name are refused; leave the flag out to allow all";
+    (allowed == [""]).then(|| Notice::new(Level::Warn, text).with("flag", flag))
+}
+
 /// Reports flags that restrict clients but have no effect without a CA file. `restrictions` has each flag, and true if
 /// it is given.
 pub fn without_authority(restrictions: &[(&str, bool)], problems: &mut Vec<Problem>) {

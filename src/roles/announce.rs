@@ -45,7 +45,7 @@ fn without_scheme(url: &Url) -> &str {
 
 /// Prints commands for a first try, unless stdout is the log, which programs parse.
 pub(super) fn print_greeting(config: &ServerConfig) {
-    if config.log.format == LogFormat::Json && config.log.outputs.contains(&LogOutput::Stdout) {
+    if config.log.format == LogFormat::Json && config.log.outputs.iter().any(LogOutput::is_stdout) {
         return;
     }
     // The advertised URL is used, because clients cannot connect to a listen address such as 0.0.0.0.

@@ -282,6 +282,35 @@ fn older_keys_prevent_no_start_unless_they_ask_for_a_proxy() {
 }
 
 #[test]
+fn a_leftover_variable_does_not_override_a_current_setting() {
+    let leftovers = [("ETCD_DEBUG", "true"), ("ETCD_EXPERIMENTAL_INITIAL_CORRUPT_CHECK", "true")];
+    let settings = |argv: &[&str], env: &[(&str, &str)]| {
+        let (config, _) = config(argv, &[env, &leftovers].concat());
+        (config.log.level, config.member.initial_corrupt_check)
+    };
+    assert_eq!(settings(&[], &[]), (Level::Debug, true));
+    assert_eq!(settings(&["--log-level=warn", "--feature-gates=InitialCorruptCheck=false"], &[]), (Level::Warn, false));
+    let current = [("ETCD_LOG_LEVEL", "warn"), ("ETCD_FEATURE_GATES", "InitialCorruptCheck=false")];
+    assert_eq!(settings(&[], &current), (Level::Warn, false));
+}
+
+#[test]
+fn an_empty_list_of_allowed_names_is_reported() {
+    let reported = |flag: &str| config(&[flag], &[]).1.iter().any(|notice| notice.message.contains("name is empty"));
+    assert!(reported("--peer-cert-allowed-cn=") && reported("--client-cert-allowed-hostname="));
+    assert!(!reported("--peer-cert-allowed-cn=a"));
+}
+
+#[test]
+fn a_flags_name_in_the_file_is_answered_with_its_key() {
+    let file = tempfile::NamedTempFile::new().expect("a temporary file");
+    std::fs::write(&file, "peer-crl-file: list.pem\n").expect("a writable file");
+    let (_, notices) = config(&[&format!("--config-file={}", file.path().display())], &[]);
+    let mut fields = notices.iter().flat_map(|notice| &notice.fields);
+    assert!(fields.any(|(name, value)| *name == "did-you-mean" && value == "peertlsinfo.crlfile"), "{notices:?}");
+}
+
+#[test]
 fn blank_and_leftover_keys_mean_what_they_mean_to_etcd() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let of_file = |text: &str| {

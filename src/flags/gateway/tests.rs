@@ -41,6 +41,14 @@ fn a_port_that_lends_the_gateways_certificate_to_anyone_is_reported() {
 }
 
 #[test]
+fn a_gateway_without_log_outputs_logs_to_standard_error() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, "log-outputs: []\n").unwrap();
+    let config = config(&["--endpoints=a:1", &format!("--config-file={}", file.path().display())], &[]);
+    assert_eq!(config.log.outputs, [crate::logging::LogOutput::Stderr]);
+}
+
+#[test]
 fn a_repeated_list_is_reported() {
     let loaded = load(&["--endpoints=a:1", "--endpoints=b:1", "--log-level=warn", "--log-level=info"], &[]);
     let Ok(Invocation::Run(ready)) = loaded else { panic!("{loaded:?}") };

@@ -92,6 +92,7 @@ impl GatewayTlsSettings {
         notices.extend(open.map(|url| Notice::new(Level::Warn, text).with("url", url)));
         let weak = Protocol::weak_suites(&self.cipher_suites);
         notices.extend((!weak.is_empty()).then(|| tls::weak_suites_notice(&weak)));
+        notices.extend(tls::empty_name_notice("client-cert-allowed-hostname", &self.allowed_hostname));
         notices
     }
 

@@ -177,12 +177,7 @@ pub(super) fn validate(s: GatewaySettings) -> Result<GatewayConfig, Vec<Problem>
         admin_token_file: (!s.admin_token_file.is_empty()).then(|| PathBuf::from(&s.admin_token_file)),
         memory_limit,
         slow_request: s.slow_request.to_std(),
-        log: LogConfig {
-            level,
-            format,
-            outputs: s.log_outputs.iter().map(|output| LogOutput::parse(output)).collect(),
-            rotation: None,
-        },
+        log: LogConfig { level, format, outputs: LogOutput::parse_list(&s.log_outputs), rotation: None },
         tracing,
     })
 }

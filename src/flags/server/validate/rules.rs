@@ -34,10 +34,7 @@ pub(super) fn log(input: &SourcedSettings, findings: &mut Findings) -> LogConfig
             "list stderr or stdout with the files in --log-outputs",
         );
     }
-    let mut outputs: Vec<LogOutput> = s.log_outputs.iter().map(|output| LogOutput::parse(output)).collect();
-    if outputs.is_empty() {
-        outputs.push(LogOutput::Stderr);
-    }
+    let outputs = LogOutput::parse_list(&s.log_outputs);
     let rotation = s.enable_log_rotation.then(|| rotation(s, &outputs, findings)).flatten();
     let level = Level::parse(&s.log_level).unwrap_or_else(|| {
         if findings.problems.is_empty() {
@@ -270,6 +267,11 @@ pub(super) fn certificates(input: &SourcedSettings, findings: &mut Findings) {
                 format!("--{side}-cert-allowed-cn and --{side}-cert-allowed-hostname are mutually exclusive"),
                 "leave one of them out",
             );
+        }
+        for (kind, allowed) in [("cn", &tls.allowed_cn), ("hostname", &tls.allowed_hostname)] {
+            if let Some(notice) = tls::empty_name_notice(&format!("{side}-cert-allowed-{kind}"), allowed) {
+                findings.notice(notice);
+            }
         }
         let restricts = tls.client_cert_auth
             || !(tls.allowed_cn.is_empty() && tls.allowed_hostname.is_empty() && tls.crl_file.is_empty());
