@@ -10,6 +10,10 @@ use tonic::Status;
 
 use super::admitted::AdmittedRequest;
 
+/// The most metadata of a call. A JSON request can have more than a gRPC request. A member would then close the
+/// connection, which other clients share.
+const METADATA_BYTES_MAX: usize = 64 << 10;
+
 /// A routed request.
 pub(crate) struct Call {
     /// The method's row in the table, which says how the gateway may treat the call.
@@ -57,9 +61,20 @@ pub(crate) fn route(request: Request) -> Result<Box<Call>, Status> {
     if *method == OTHER && !is_canonical(path) {
         return Err(grpc::unknown_method(path));
     }
+    if request.headers().iter().map(|(name, value)| name.as_str().len() + value.len()).sum::<usize>()
+        > METADATA_BYTES_MAX
+    {
+        return Err(Status::invalid_argument("forebay: the request's header fields are longer than 64 KiB"));
+    }
     let arrived_at = Instant::now();
     let deadline = grpc::deadline(request.headers(), arrived_at.into_std())?.map(Instant::from_std);
     Ok(Box::new(Call { method, arrived_at, deadline, admitted: None, message: Bytes::new(), request }))
+}
+
+/// Returns true if a call's deadline may have passed at the upstream. `grpc-timeout` is rounded down, so it can be a
+/// little earlier there.
+pub(crate) fn has_passed_upstream(deadline: Instant, now: Instant) -> bool {
+    now + Duration::from_millis(1) >= deadline
 }
 
 fn is_canonical(path: &str) -> bool {
@@ -154,10 +169,8 @@ impl CallFailure {
     /// The upstream gets the deadline too. etcd 3.7 resets the stream when it passes, and that reset can arrive before
     /// the gateway's own timer fires.
     pub(crate) fn or_timeout(self, deadline: Instant) -> CallFailure {
-        // `grpc-timeout` is rounded down, so the upstream's deadline can be a little earlier.
-        const ROUNDING: Duration = Duration::from_millis(1);
         match self {
-            CallFailure::Broken(_) if Instant::now() + ROUNDING >= deadline => CallFailure::DeadlineExceeded,
+            CallFailure::Broken(_) if has_passed_upstream(deadline, Instant::now()) => CallFailure::DeadlineExceeded,
             failure => failure,
         }
     }
@@ -199,6 +212,15 @@ mod tests {
         let mut request = Request::new(Body::empty());
         *request.uri_mut() = path.parse::<Uri>().expect("a URI");
         route(request)
+    }
+
+    #[test]
+    fn metadata_that_would_close_a_shared_connection_is_refused() {
+        let with_cookie = |len| {
+            let request = http::Request::post("/etcdserverpb.KV/Range").header("cookie", "c".repeat(len));
+            route(request.body(Body::empty()).unwrap()).map(drop).map_err(|status| status.code())
+        };
+        assert_eq!([60_000, 70_000].map(with_cookie), [Ok(()), Err(Code::InvalidArgument)]);
     }
 
     #[test]

@@ -141,6 +141,7 @@ impl Store {
             },
             // etcd's default limit.
             PUT if message.len() > 3 << 19 => grpc::refuse(tonic::Status::from(forebay_proto::Error::RequestTooLarge)),
+            PUT if message.ends_with(b"/late") => grpc::refuse(tonic::Status::from(forebay_proto::Error::Timeout)),
             PUT if PutRequest::decode(message).is_ok_and(|put| put.key.starts_with(b"/denied/")) => {
                 grpc::refuse(tonic::Status::from(forebay_proto::Error::PermissionDenied))
             }

@@ -316,6 +316,15 @@ async fn after_a_restore_old_tokens_are_refused_and_reads_have_the_new_term() {
     let term = term_of("Put", &token).await.unwrap();
     assert!(term < old_term);
     assert_eq!(term_of("Range", &token).await, Ok(term));
+
+    // A gateway that was started after the restore has never seen the old token. Each connection notices it once.
+    let mut errors = Vec::new();
+    while errors.last().is_none_or(|error| error == "etcdserver: request timed out") && errors.len() < 5 {
+        let ended = timeout(Duration::from_secs(30), term_of("Put", "unseen.987654")).await;
+        errors.push(ended.expect("the call does not hang").unwrap_err());
+    }
+    assert!(errors.len() > 1 && errors.ends_with(&["etcdserver: invalid auth token".to_owned()]), "{errors:?}");
+    assert_eq!(term_of("Put", &token).await, Ok(term));
 }
 
 async fn wait_for_mirror(registry: &prometheus::Registry) {

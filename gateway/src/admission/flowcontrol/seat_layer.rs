@@ -42,7 +42,7 @@ use crate::{
     clock::now,
     request::{
         admitted::AdmittedRequest,
-        call::{Call, CallFailure, Handler, waiting_call_bytes},
+        call::{Call, CallFailure, Handler, has_passed_upstream, waiting_call_bytes},
     },
     response,
     upstream::Upstream,
@@ -56,6 +56,10 @@ const LONG_SCAN: u64 = 4 << 20;
 /// One of this many small requests takes the full path although most seats are free. The number is prime, so that a
 /// client that repeats a short sequence of reads and writes has each of them measured.
 const SAMPLED: u32 = 17;
+
+/// The shortest call whose end at its caller's deadline says something about load. etcd answers "request timed out"
+/// then, however short the deadline was.
+const TIMEOUT_MIN: Duration = Duration::from_secs(1);
 
 /// The name of the trace span that covers the wait for a seat.
 const WAIT_SPAN: &str = "wait for a seat";
@@ -246,7 +250,9 @@ impl<S: Handler> Handler for SeatLayer<S> {
         }
         let now = now();
         let duration = now.saturating_duration_since(began);
-        let is_measured = !self.outages.explains(duration);
+        let is_cut_off =
+            duration < TIMEOUT_MIN && deadline.is_some_and(|deadline| has_passed_upstream(deadline, now.into()));
+        let is_measured = !is_cut_off && !self.outages.explains(duration);
         let feedback = outcome(admitted.rpc, &response).filter(|_| is_measured).map(|outcome| SeatFeedback {
             duration,
             units: admitted.cost.units,

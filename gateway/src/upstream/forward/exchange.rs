@@ -73,7 +73,8 @@ pub(crate) async fn exchange(
     deadline: Option<Instant>,
     mut upload: Upload,
 ) -> Result<Box<Response>, (ExchangeError, Upload)> {
-    if let Some(index) = connection.token_check.doubtful_index(method, head)
+    let token_index = connection.token_check.unconfirmed_index(method, head);
+    if let Some(index) = token_index.filter(|index| connection.token_check.is_doubtful(*index))
         && token_check::is_from_before_restore(connection, method, index).await
     {
         return Ok(grpc::refuse(Status::from(forebay_proto::Error::InvalidAuthToken)).into());
@@ -105,6 +106,9 @@ pub(crate) async fn exchange(
         }
     };
     let mut pump = UploadPump { pieces };
+    let mut hang_signal = token_index
+        .filter(|_| !method.is_open_ended())
+        .map(|index| token_check::hangs(connection, method, index).boxed());
     let answered = poll_fn(|cx| {
         if let Poll::Ready(Err(failure)) = pump.poll(&mut upload, cx) {
             return Poll::Ready(Err(ExchangeError::Ended(failure)));
@@ -112,7 +116,13 @@ pub(crate) async fn exchange(
         if has_to_move(&mut move_signal, cx) {
             return Poll::Ready(Err(ExchangeError::Lost(MOVED.into())));
         }
-        Pin::new(&mut response).poll(cx).map_err(|error| classify(connection, method, error))
+        let polled = Pin::new(&mut response).poll(cx).map_err(|error| classify(connection, method, error));
+        if polled.is_pending() && hang_signal.as_mut().is_some_and(|hangs| hangs.poll_unpin(cx).is_ready()) {
+            // The call was sent. After "invalid auth token", clients would repeat it even if it is a write.
+            let timeout = CallFailure::Refused(forebay_proto::Error::Timeout.into());
+            return Poll::Ready(Err(ExchangeError::Ended(timeout)));
+        }
+        polled
     })
     .await;
     let response = match answered {
@@ -146,6 +156,9 @@ pub(crate) async fn exchange(
     }
     if code.is_none() && head.status != http::StatusCode::OK {
         return Err((classify_http(head.status), upload));
+    }
+    if let Some(index) = token_index.filter(|_| code.is_none()) {
+        connection.token_check.succeeded(method.rpc, index);
     }
     upload.settle();
     if http_body::Body::is_end_stream(&download) {

@@ -4,7 +4,8 @@
 //! begins the log anew, so calls with an old token hang. A direct client logs in again when its streams break. A
 //! gateway's client keeps its streams, and needs "invalid auth token" instead.
 //!
-//! A restore breaks all connections. So a connection checks only tokens that may be older than itself.
+//! A restore breaks all connections. So before a call, a connection checks only tokens that may be older than itself.
+//! It checks any other token when a call with it is late, because calls that hang would keep their seats.
 
 use std::{
     sync::{
@@ -37,8 +38,8 @@ const CHECK_MAX: Duration = Duration::from_millis(300);
 pub(crate) struct TokenCheck {
     /// The highest index that the pool has sent.
     highest_sent: Arc<AtomicU64>,
-    /// That index when the connection was opened.
-    highest_old: u64,
+    /// That index when the connection was opened, or the index of a token for which a call has hung.
+    highest_old: AtomicU64,
     /// The highest index for which the member has answered.
     highest_passed: AtomicU64,
 }
@@ -49,20 +50,51 @@ struct CheckingCall;
 
 impl TokenCheck {
     pub(crate) fn new(highest_sent: Arc<AtomicU64>) -> TokenCheck {
-        let highest_old = highest_sent.load(Ordering::Relaxed);
+        let highest_old = highest_sent.load(Ordering::Relaxed).into();
         TokenCheck { highest_sent, highest_old, highest_passed: AtomicU64::new(0) }
     }
 
-    /// Notes the token of a call. Returns its index if the call must wait for [`is_from_before_restore`].
-    pub(super) fn doubtful_index(&self, method: &Method, head: &http::request::Parts) -> Option<u64> {
+    /// Notes the token of a call. Returns its index unless the member is known to have applied that.
+    pub(super) fn unconfirmed_index(&self, method: &Method, head: &http::request::Parts) -> Option<u64> {
         let index = simple_token_index(&head.headers)?;
         if index > self.highest_sent.load(Ordering::Relaxed) {
             self.highest_sent.fetch_max(index, Ordering::Relaxed);
         }
-        let is_doubtful = index <= self.highest_old && index > self.highest_passed.load(Ordering::Relaxed);
+        let is_unconfirmed = !self.has_passed(index);
         // Some clients send their old token with the login that replaces it.
-        (is_doubtful && method.rpc != Rpc::Authenticate && head.extensions.get::<CheckingCall>().is_none())
+        (is_unconfirmed && method.rpc != Rpc::Authenticate && head.extensions.get::<CheckingCall>().is_none())
             .then_some(index)
+    }
+
+    /// Returns true if a call with this unconfirmed index must wait for [`is_from_before_restore`].
+    pub(super) fn is_doubtful(&self, index: u64) -> bool {
+        index <= self.highest_old.load(Ordering::Relaxed)
+    }
+
+    /// Notes that a call with this index has succeeded. Every release checks the token of these methods.
+    pub(super) fn succeeded(&self, rpc: Rpc, index: u64) {
+        if matches!(rpc, Rpc::Range | Rpc::Put | Rpc::DeleteRange | Rpc::Txn) {
+            self.highest_passed.fetch_max(index, Ordering::Relaxed);
+        }
+    }
+
+    fn has_passed(&self, index: u64) -> bool {
+        index <= self.highest_passed.load(Ordering::Relaxed)
+    }
+}
+
+/// Resolves if a call that was sent with this index hangs because of it. Later calls are then checked first.
+pub(super) async fn hangs(connection: &Arc<Connection>, method: &Method, index: u64) {
+    let check = &connection.token_check;
+    loop {
+        time::sleep(connection.endpoint.round_trip.extend(CHECK_MAX)).await;
+        if check.has_passed(index) {
+            return future::pending().await;
+        }
+        if is_from_before_restore(connection, method, index).await {
+            check.highest_old.fetch_max(index, Ordering::Relaxed);
+            return;
+        }
     }
 }
 
