@@ -18,7 +18,8 @@ COPY --from=build /image/doc /usr/share/doc/forebay
 # `--target etcd` builds a replacement for etcd's image. Manifests run it as root, which owns the keys and the data.
 FROM programs AS etcd
 USER 0:0
-WORKDIR /
+# As in etcd's image, where a member without --data-dir has its data below this directory.
+WORKDIR /var/lib/etcd
 EXPOSE 2379 2380
 CMD ["etcd"]
 

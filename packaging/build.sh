@@ -93,6 +93,8 @@ install -m 644 "$out/forebay-$version-$arch.cdx.json" "$share/doc/forebay/parts.
 # Where systemd looks on every release of Debian and Ubuntu, and where etcd-server has its unit.
 install -D -m 644 -t "$root/lib/systemd/system" packaging/systemd/*.service
 install -D -m 644 packaging/systemd/forebay.sysusers.conf "$root/usr/lib/sysusers.d/forebay.conf"
+# For policies and keys. It belongs to root, so that a gateway cannot change them.
+install -d "$root/etc/forebay"
 
 control=$work/control
 mkdir "$control"

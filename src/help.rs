@@ -95,7 +95,8 @@ pub fn server() -> String {
     let usage = "Usage: forebay server [flags]
 
 The server alone, with every flag of etcd 3.7. Each can be given as a flag or as an ETCD_ variable, but
-not both. With --config-file (or ETCD_CONFIG_FILE), all other flags and variables are ignored.
+not both. With --config-file (or ETCD_CONFIG_FILE), all other flags and variables are ignored,
+except --hold-cluster-version.
 ";
     page(usage, &server_flags::flags(), server_flags::ServerSettings::default())
 }

@@ -3,7 +3,7 @@
 #   cp kubeadm-sidecar.yaml /etc/kubernetes/manifests/forebay.yaml
 #   curl -s http://127.0.0.1:23811/readyz
 # and then in /etc/kubernetes/manifests/kube-apiserver.yaml: --etcd-servers=https://127.0.0.1:23790
-# The way back is that one line.
+# The way back is that one line. docs/KUBERNETES.md says how to keep it through `kubeadm upgrade`.
 apiVersion: v1
 kind: Pod
 metadata:

@@ -28,9 +28,15 @@ pub fn register_backups(dir: &Path, registry: &Registry) -> anyhow::Result<()> {
     let gauge = GaugeVec::new(Opts::new(NEWEST_BACKUP, help), &["dir"])?;
     registry.register(Box::new(gauge.clone()))?;
     let (label, dir) = (super::absolute(&dir.to_string_lossy()), dir.to_owned());
+    let mut was_unread = false;
     Ok(keep_updating("backups", move || {
+        let backup = newest_backup(&dir);
+        if let Some(error) = backup.unread.as_ref().filter(|_| !was_unread) {
+            tracing::warn!(dir = label, error, "cannot read the folder of --backups, so no backup is reported");
+        }
+        was_unread = backup.unread.is_some();
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-        let written = newest_backup(&dir).newest.map_or(0.0, |(_, age, _)| now.saturating_sub(age).as_secs_f64());
+        let written = backup.newest.map_or(0.0, |(_, age, _)| now.saturating_sub(age).as_secs_f64());
         gauge.with_label_values(&[&label]).set(written);
     })?)
 }
@@ -45,7 +51,7 @@ pub fn register_certificates(files: CertificateFiles, registry: &Registry) -> an
 }
 
 /// Calls `update` again and again on a thread of its own, because a network mount may not respond.
-fn keep_updating(thread_name: &str, update: impl Fn() + Send + 'static) -> io::Result<()> {
+fn keep_updating(thread_name: &str, mut update: impl FnMut() + Send + 'static) -> io::Result<()> {
     let repeat = move || {
         loop {
             update();

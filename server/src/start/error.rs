@@ -16,7 +16,7 @@ pub enum StartError {
     /// A directory of the member cannot be created or used.
     #[error(
         "cannot use {path} in the data directory: {source}; check --data-dir, and that this user may write to it and to \
-         all its files"
+         all its files; a systemd unit may also need ReadWritePaths="
     )]
     Directory {
         /// The file or directory.

@@ -23,7 +23,7 @@ pub fn flags() -> Vec<Flag<ServerSettings>> {
     let flag = Flag::<ServerSettings>::new;
     let unused = |name, kind, because| Flag::<ServerSettings>::new(UNUSED, name, Slot::Unused(kind, because), "");
     let mut flags = vec![
-        flag(MEMBER, "config-file", Text(|s| &mut s.config_file), "YAML or JSON file. All other flags and variables are ignored.").not_in_file(),
+        flag(MEMBER, "config-file", Text(|s| &mut s.config_file), "YAML or JSON file. All other flags and variables are ignored, except --hold-cluster-version.").not_in_file(),
         flag(MEMBER, "version", Bool(|s| &mut s.version), "Print the version and exit.").not_in_file(),
         flag(MEMBER, "name", Text(|s| &mut s.name), "This member's name, unique in its cluster."),
         flag(MEMBER, "data-dir", Text(|s| &mut s.data_dir), "Data directory; NAME.etcd when empty."),
