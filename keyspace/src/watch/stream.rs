@@ -263,7 +263,7 @@ impl WatchStream {
     pub fn cancel(&mut self, id: i64) {
         let Some(handle) = self.ids.remove(&id) else { return };
         let watcher = self.watchers.retire(handle);
-        let has_lasting_feed = matches!(watcher.sync, SyncState::Fed { lasting: true, .. });
+        let has_lasting_feed = watcher.has_lasting_feed();
         match watcher.sync.entry() {
             Some(entry) => self.shared.state.lock().leave(entry),
             None => self.shared.state.lock().forget_ended(),

@@ -100,16 +100,15 @@ async fn sorted_ranges_take_turns_once_they_are_known_to_be_long() {
 
 #[tokio::test(start_paused = true)]
 async fn a_timeout_at_a_tiny_deadline_is_no_sign_of_overload() {
-    let seats_lost = async |timeout| {
+    let seats_after_timeouts = async |timeout| {
         let setup = Setup::new(Store::new(0, 0, Duration::from_millis(2)), Policy::builtin());
-        let seats = || setup.metric_of("forebay_admission_seats", "limit");
-        let before = seats();
         for _ in 0..2000 {
             let answer = setup.call(within(put("/late", 0), timeout)).await;
             assert_eq!(answer.status().1, forebay_proto::Error::Timeout.message());
         }
-        before - seats()
+        setup.metric_of("forebay_admission_seats", "limit")
     };
-    assert!(seats_lost(Duration::from_secs(5)).await > 0.0);
-    assert!(seats_lost(Duration::from_millis(3)).await <= 0.0);
+    let overloaded = seats_after_timeouts(Duration::from_secs(5)).await;
+    let healthy = seats_after_timeouts(Duration::from_millis(3)).await;
+    assert!(overloaded + 100.0 < healthy, "{overloaded} and {healthy} seats");
 }

@@ -101,9 +101,10 @@ impl WatchStream {
         if !holds {
             return self.hold_progress(scope, revision);
         }
-        // A notice must not go back before a message that its watchers have received meanwhile.
+        // A notice must not go back before a message that was sent meanwhile. One that waits for a lasting feed would
+        // always be too late on a busy stream, so only the messages for its own watcher count.
         let sent = match scope {
-            ProgressScope::Watcher(handle) => {
+            ProgressScope::Watcher(handle) if self.watchers[handle].has_lasting_feed() => {
                 let sent = &mut self.watchers[handle].sent_revision;
                 *sent = revision.max(*sent);
                 self.progress_sent.max(*sent)

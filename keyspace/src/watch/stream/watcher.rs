@@ -93,8 +93,12 @@ impl Watcher {
     /// The lowest revision at which a progress notice may be requested; [`i64::MAX`] unless the watcher is synced. One
     /// with a lasting feed counts as synced, because `is_complete_to` checks the feed when the notice is written.
     pub(super) fn synced_from(&self) -> i64 {
-        let synced = matches!(self.sync, SyncState::Synced(_) | SyncState::Fed { lasting: true, .. });
+        let synced = matches!(self.sync, SyncState::Synced(_)) || self.has_lasting_feed();
         if synced { self.start_revision } else { i64::MAX }
+    }
+
+    pub(super) fn has_lasting_feed(&self) -> bool {
+        matches!(self.sync, SyncState::Fed { lasting: true, .. })
     }
 
     /// Notes a response with events, whose header has this revision.
