@@ -80,8 +80,16 @@ pub(crate) async fn check_at_start(
     if differing.is_empty() {
         return Ok(());
     }
+    let advice = match compare(identity.member_id, &own, &answers) {
+        Comparison::Different(ids) if ids.contains(&identity.member_id) => {
+            "remove this member, and add a new one in its place"
+        }
+        _ => {
+            "no majority disagrees with this member, so keep its data, and compare `etcdctl endpoint hashkv` of the others"
+        }
+    };
     Err(format!(
-        "{} found data inconsistency with peers {} at revision {}; remove this member, and add a new one in its place",
+        "{} found data inconsistency with peers {} at revision {}; {advice}",
         id_text(identity.member_id),
         differing.join(", "),
         own.revision
@@ -152,7 +160,9 @@ fn find_corrupt(
     answers: &PeerHashes,
 ) -> Option<u64> {
     let is_same_state = before.revision == after.revision && before.compact_revision == after.compact_revision;
-    if is_same_state && before.hash != after.hash {
+    // etcd names a follower here, and an operator would then refill a healthy member from the damaged leader.
+    let is_outvoted = matches!(compare(leader, before, answers), Comparison::Different(ids) if ids.contains(&leader));
+    if is_outvoted || is_same_state && before.hash != after.hash {
         return Some(leader);
     }
     let is_corrupt = |answer: &HashKvAnswer| {
@@ -183,7 +193,7 @@ async fn check_compactions(member: &Member, checked: i64) -> i64 {
     checked
 }
 
-/// The result of comparing the hashes of one compaction.
+/// The result of comparing the hashes of one revision.
 #[derive(Debug, PartialEq, Eq)]
 enum Comparison {
     /// All members responded, and their hashes are equal.
@@ -257,6 +267,8 @@ mod tests {
         assert_eq!(found(&[(2, answer(10, 3, 78))]), Some(2));
         assert_eq!(found(&[(2, answer(13, 3, 77))]), Some(2), "ahead of the leader");
         assert_eq!(found(&[(2, answer(10, 4, 78))]), Some(2), "compacted beyond the leader");
+        assert_eq!(found(&[(2, answer(10, 3, 77)), (3, answer(10, 3, 78))]), Some(3));
+        assert_eq!(found(&[(2, answer(10, 3, 78)), (3, answer(10, 3, 78))]), Some(1), "the leader is outvoted");
         let changed = own(10, 3, 78);
         assert_eq!(find_corrupt(1, &leader, &changed, 12, &PeerHashes::new()), Some(1));
     }
