@@ -94,8 +94,6 @@ pub struct WatchStream {
     replies: VecDeque<WatcherReply>,
     /// Number of replies to progress requests that are still in the mailbox.
     progress_due: usize,
-    /// The revision of the last progress notice for the whole stream.
-    progress_sent: i64,
     taken: VecDeque<MailboxItem>,
     /// Unsynced watchers, in the order in which they read the history.
     reading: VecDeque<u32>,
@@ -141,7 +139,6 @@ impl WatchStream {
             next_id: 0,
             replies: VecDeque::new(),
             progress_due: 0,
-            progress_sent: 0,
             taken: VecDeque::new(),
             reading: VecDeque::new(),
             reads_left: 0,
@@ -230,7 +227,6 @@ impl WatchStream {
             sync,
             start_revision: request.start_revision,
             created_at: joined.revision,
-            sent_revision: joined.revision,
             has_long_past: false,
             periodic_progress: if request.progress_notify { PeriodicProgress::Quiet } else { PeriodicProgress::Off },
             scanned: ScanCount::default(),
@@ -263,7 +259,7 @@ impl WatchStream {
     pub fn cancel(&mut self, id: i64) {
         let Some(handle) = self.ids.remove(&id) else { return };
         let watcher = self.watchers.retire(handle);
-        let has_lasting_feed = watcher.has_lasting_feed();
+        let had_lasting_feed = matches!(watcher.sync, SyncState::Fed { lasting: true, .. });
         match watcher.sync.entry() {
             Some(entry) => self.shared.state.lock().leave(entry),
             None => self.shared.state.lock().forget_ended(),
@@ -273,7 +269,7 @@ impl WatchStream {
         if queued <= self.watchers.retired() * PURGED_PER_CANCEL {
             self.purge_cancelled();
         }
-        if has_lasting_feed {
+        if had_lasting_feed {
             self.release_stream_progress(i64::MAX);
         }
         let revision = self.current();

@@ -65,7 +65,7 @@ impl WatchStream {
         let shared = is_shared.then(|| filter.share(batch, std::mem::take(&mut range)));
         let due = PendingResponse { to: watcher.target, revision, bytes, origin: EventSource::Hub, shared };
         if self.outbox.respond(due, filter.events(batch, range), base, out) {
-            watcher.got_events(revision);
+            watcher.got_events();
         }
     }
 
@@ -101,24 +101,15 @@ impl WatchStream {
         if !holds {
             return self.hold_progress(scope, revision);
         }
-        // A notice must not go back before a message that was sent meanwhile. One that waits for a lasting feed would
-        // always be too late on a busy stream, so only the messages for its own watcher count.
-        let sent = match scope {
-            ProgressScope::Watcher(handle) if self.watchers[handle].has_lasting_feed() => {
-                let sent = &mut self.watchers[handle].sent_revision;
-                *sent = revision.max(*sent);
-                self.progress_sent.max(*sent)
-            }
-            _ => self.outbox.revision(),
-        };
-        if revision >= sent {
+        if revision >= self.outbox.revision() {
             self.outbox.write_reply(&WatcherReply::Progress { id, revision }, base, out);
-            if scope == ProgressScope::Stream {
-                self.progress_sent = revision;
-            }
-        } else if scope == ProgressScope::Stream {
-            // The next notice will have the newer revision.
-            self.request_progress();
+            return;
+        }
+        // Meanwhile a created message with a newer revision was sent, and a notice must not go back before it. So
+        // request another notice, which will have that newer revision.
+        match scope {
+            ProgressScope::Stream => self.request_progress(),
+            ProgressScope::Watcher(_) | ProgressScope::Feed(_) => {}
         }
     }
 
@@ -218,16 +209,15 @@ impl WatchStream {
         watcher.has_long_past |= is_past && slice.has_most_revisions();
         let filter = watcher.filter(|| slice.compacted);
         let bytes = slice.bytes(filter);
-        let revision = watcher.header_revision(slice.next - 1);
         let due = PendingResponse {
             to: watcher.target,
-            revision,
+            revision: watcher.header_revision(slice.next - 1),
             bytes,
             shared: slice.shared(filter),
             origin: EventSource::History(next),
         };
         if self.outbox.respond(due, slice.events(filter), base, out) {
-            watcher.got_events(revision);
+            watcher.got_events();
         }
         if is_past {
             self.past_bytes += bytes;
@@ -277,7 +267,7 @@ impl WatchStream {
                 let (origin, revision) = (EventSource::Feed(feed_id), watcher.header_revision(upto));
                 let due = PendingResponse { to: watcher.target, revision, bytes, origin, shared: None };
                 if self.outbox.respond(due, shown, base, out) {
-                    watcher.got_events(revision);
+                    watcher.got_events();
                 }
                 next.max(upto + 1)
             }

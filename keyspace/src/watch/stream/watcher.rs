@@ -19,8 +19,6 @@ pub(super) struct Watcher {
     pub(super) start_revision: i64,
     /// The store's revision when the watcher was created. Revisions up to it count as the past.
     pub(super) created_at: i64,
-    /// The highest revision in the headers of its responses.
-    pub(super) sent_revision: i64,
     /// True once its past has not fitted into one response. As in etcd, its headers then have at least `created_at`.
     pub(super) has_long_past: bool,
     pub(super) periodic_progress: PeriodicProgress,
@@ -93,17 +91,11 @@ impl Watcher {
     /// The lowest revision at which a progress notice may be requested; [`i64::MAX`] unless the watcher is synced. One
     /// with a lasting feed counts as synced, because `is_complete_to` checks the feed when the notice is written.
     pub(super) fn synced_from(&self) -> i64 {
-        let synced = matches!(self.sync, SyncState::Synced(_)) || self.has_lasting_feed();
+        let synced = matches!(self.sync, SyncState::Synced(_) | SyncState::Fed { lasting: true, .. });
         if synced { self.start_revision } else { i64::MAX }
     }
 
-    pub(super) fn has_lasting_feed(&self) -> bool {
-        matches!(self.sync, SyncState::Fed { lasting: true, .. })
-    }
-
-    /// Notes a response with events, whose header has this revision.
-    pub(super) fn got_events(&mut self, revision: i64) {
-        self.sent_revision = self.sent_revision.max(revision);
+    pub(super) fn got_events(&mut self) {
         if self.periodic_progress == PeriodicProgress::Quiet {
             self.periodic_progress = PeriodicProgress::Busy;
         }

@@ -322,22 +322,6 @@ fn a_progress_request_on_a_busy_stream_stops_waiting_for_a_feed() {
 }
 
 #[test]
-fn b13_a_quiet_unmirrored_watcher_gets_periodic_progress_beside_a_busy_one() {
-    let world = World::new();
-    let mut client = world.open();
-    client.stream.create_unmirrored(&WatchCreateRequest { progress_notify: true, ..on_key("elsewhere") });
-    let feed_id = opened(&mut client);
-    client.create(on_key("a"));
-    let revision = world.put("a", "1");
-    client.stream.tick_progress();
-    client.read();
-    world.put("a", "2");
-    assert_eq!(client.shown(), ["1@3 a=2@3"]);
-    client.stream.feed(feed_id, FeedItem::Progress(revision));
-    assert_eq!(client.shown(), ["0@2"]);
-}
-
-#[test]
 fn b01_a_periodic_notice_that_waited_for_a_feed_does_not_follow_a_newer_event() {
     let world = World::new();
     let mut client = world.open();
