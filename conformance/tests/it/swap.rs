@@ -269,11 +269,11 @@ async fn a_held_member_undoes_a_mistaken_migration() -> anyhow::Result<()> {
         write(&target, "with 3.5").await?;
         target.stop().await?;
         let data_dir = format!("--data-dir={}", target.data_dir().display());
-        Tool::ours(&["utl"])?.run(&["migrate", "--target-version=3.7", &data_dir])?;
+        Tool::ours(&[])?.run(&["migrate", "--target-version=3.7", &data_dir])?;
         target.restart_as(TargetKind::Server, &["--hold-cluster-version"]).await?;
         storage_becomes(&target, "3.5.0").await?;
         target.stop().await?;
-        let migrated = Tool::ours(&["utl"])?.run(&["migrate", "--target-version=3.5", &data_dir])?;
+        let migrated = Tool::ours(&[])?.run(&["migrate", "--target-version=3.5", &data_dir])?;
         assert!(migrated.contains("up-to-date"), "{migrated}");
         Ok(())
     })

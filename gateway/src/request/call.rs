@@ -61,9 +61,9 @@ pub(crate) fn route(request: Request) -> Result<Box<Call>, Status> {
     if *method == OTHER && !is_canonical(path) {
         return Err(grpc::unknown_method(path));
     }
-    if request.headers().iter().map(|(name, value)| name.as_str().len() + value.len()).sum::<usize>()
-        > METADATA_BYTES_MAX
-    {
+    // HTTP/2 counts 32 more bytes for each field.
+    let field_bytes = request.headers().iter().map(|(name, value)| name.as_str().len() + value.len() + 32);
+    if field_bytes.sum::<usize>() > METADATA_BYTES_MAX {
         return Err(Status::invalid_argument("forebay: the request's header fields are longer than 64 KiB"));
     }
     let arrived_at = Instant::now();

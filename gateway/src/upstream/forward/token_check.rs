@@ -38,8 +38,10 @@ const CHECK_MAX: Duration = Duration::from_millis(300);
 pub(crate) struct TokenCheck {
     /// The highest index that the pool has sent.
     highest_sent: Arc<AtomicU64>,
-    /// That index when the connection was opened, or the index of a token for which a call has hung.
-    highest_old: AtomicU64,
+    /// That index when the connection was opened.
+    highest_old: u64,
+    /// The lowest index for which a call has hung. It counts until the member has passed it.
+    lowest_hung: AtomicU64,
     /// The highest index for which the member has answered.
     highest_passed: AtomicU64,
 }
@@ -50,8 +52,8 @@ struct CheckingCall;
 
 impl TokenCheck {
     pub(crate) fn new(highest_sent: Arc<AtomicU64>) -> TokenCheck {
-        let highest_old = highest_sent.load(Ordering::Relaxed).into();
-        TokenCheck { highest_sent, highest_old, highest_passed: AtomicU64::new(0) }
+        let highest_old = highest_sent.load(Ordering::Relaxed);
+        TokenCheck { highest_sent, highest_old, lowest_hung: AtomicU64::new(0), highest_passed: AtomicU64::new(0) }
     }
 
     /// Notes the token of a call. Returns its index unless the member is known to have applied that.
@@ -68,10 +70,11 @@ impl TokenCheck {
 
     /// Returns true if a call with this unconfirmed index must wait for [`is_from_before_restore`].
     pub(super) fn is_doubtful(&self, index: u64) -> bool {
-        index <= self.highest_old.load(Ordering::Relaxed)
+        let hung = self.lowest_hung.load(Ordering::Relaxed);
+        index <= self.highest_old || index >= hung && !self.has_passed(hung)
     }
 
-    /// Notes that a call with this index has succeeded. Every release checks the token of these methods.
+    /// Notes that a call with this index has succeeded. With auth, every release checks the token of these methods.
     pub(super) fn succeeded(&self, rpc: Rpc, index: u64) {
         if matches!(rpc, Rpc::Range | Rpc::Put | Rpc::DeleteRange | Rpc::Txn) {
             self.highest_passed.fetch_max(index, Ordering::Relaxed);
@@ -92,7 +95,8 @@ pub(super) async fn hangs(connection: &Arc<Connection>, method: &Method, index: 
             return future::pending().await;
         }
         if is_from_before_restore(connection, method, index).await {
-            check.highest_old.fetch_max(index, Ordering::Relaxed);
+            let lowest = |hung: u64| if check.has_passed(hung) { index } else { hung.min(index) };
+            check.lowest_hung.update(Ordering::Relaxed, Ordering::Relaxed, lowest);
             return;
         }
     }

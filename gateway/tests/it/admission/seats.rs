@@ -106,6 +106,8 @@ async fn a_timeout_at_a_tiny_deadline_is_no_sign_of_overload() {
             let answer = setup.call(within(put("/late", 0), timeout)).await;
             assert_eq!(answer.status().1, forebay_proto::Error::Timeout.message());
         }
+        let housekeeping = setup.gateway.admission().run(None);
+        time::timeout(Duration::from_millis(1), housekeeping).await.expect_err("it updates the gauges");
         setup.metric_of("forebay_admission_seats", "limit")
     };
     let overloaded = seats_after_timeouts(Duration::from_secs(5)).await;
