@@ -84,9 +84,7 @@ pub(crate) async fn check_at_start(
         Comparison::Different(ids) if ids.contains(&identity.member_id) => {
             "remove this member, and add a new one in its place"
         }
-        _ => {
-            "no majority disagrees with this member, so keep its data, and compare `etcdctl endpoint hashkv` of the others"
-        }
+        _ => "no majority disagrees with this member, so keep its data, and compare the hashes of the others",
     };
     Err(format!(
         "{} found data inconsistency with peers {} at revision {}; {advice}",
