@@ -167,8 +167,11 @@ async fn the_last_voter_is_not_removed_even_without_the_strict_check() {
 async fn a_follower_says_that_it_cannot_pass_on_a_certificate_for_a_promotion() {
     let mut cluster = Cluster::start(2, |config| config.client_cert_auth = true).await;
     let id = add_learner(&mut cluster, "http://127.0.0.1:1").await.unwrap();
-    let follower = &cluster.nodes[1 - cluster.leader().await];
+    let leader = cluster.leader().await;
+    let follower = &cluster.nodes[1 - leader];
     set_up_auth(follower).await;
+    // The follower may have enabled auth before the leader, which would then ask for no user.
+    log_in(&cluster.nodes[leader], "root").await;
     let root = forebay_edge::tls::TlsPeer { common_name: Some("root".into()) };
     let mut call = follower.open_over(Some(root), "/etcdserverpb.Cluster/MemberPromote", HeaderMap::new()).await;
     call.send(&MemberPromoteRequest { id });
