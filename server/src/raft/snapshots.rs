@@ -54,9 +54,11 @@ impl<S: StateMachine, T: Transport> Driver<S, T> {
                     SnapshotWork::Flushing(snapshot)
                 } else {
                     reach(Point::RaftSnapshotDurable);
+                    // etcd 3.6 needs the file before this one until the log has a record of this one.
+                    let keep = if self.config.snapshots_max == 1 { 2 } else { self.config.snapshots_max };
                     let file = self
                         .snapshots
-                        .begin_save(snapshot.clone(), self.config.snapshots_max)
+                        .begin_save(snapshot.clone(), keep)
                         .map_err(|error| RaftError::Library(format!("cannot start a thread: {error}")))?;
                     SnapshotWork::Saving { snapshot, file }
                 };
@@ -91,6 +93,9 @@ impl<S: StateMachine, T: Transport> Driver<S, T> {
                 let written = self.wal.save_snapshot(&wal_record(&metadata))?;
                 self.observe_write(written);
                 self.wal.release_to(metadata.index());
+                if self.config.snapshots_max == 1 {
+                    self.snapshots.purge(1)?;
+                }
                 tracing::info!(index = metadata.index(), term = metadata.term(), "saved snapshot");
             }
         }

@@ -483,6 +483,35 @@ fn a_snapshot_waits_for_the_db_and_then_releases_the_log() {
     fixture.stop();
 }
 
+#[test]
+fn the_only_snapshot_file_stays_until_the_log_has_a_record_of_the_next_one() {
+    let config = RaftConfig { snapshot_count: 1, snapshots_max: 1, ..config() };
+    for call in 0..12 {
+        let disk = disk();
+        let fixture = start(&disk, config.clone(), AppliedPosition::default());
+        fixture.seen.durable.store(u64::MAX, Ordering::Relaxed);
+        let saved = || fixture.metric("etcd_debugging_snap_save_total_duration_seconds");
+        let deadline = std::time::Instant::now() + Duration::from_secs(20);
+        for id in 0.. {
+            if id == 3 {
+                disk.fail_at("/member/wal", call, io::ErrorKind::Other);
+            }
+            let before = saved();
+            if fixture.handle().propose(Proposal { id, data: Bytes::from_static(b"x"), term: None }).is_err() {
+                break;
+            }
+            while saved() == before && (id < 3 || !disk.has_failed()) {
+                assert!(std::time::Instant::now() < deadline, "no snapshot was saved");
+                std::thread::sleep(Duration::from_millis(1));
+            }
+        }
+        assert!(fixture.thread.join().is_err());
+        let opened = OpenedLog::open(config.clone(), &locked(&disk.crash(|| false)), None, None).unwrap();
+        assert!(opened.snapshot_index() > 0);
+        assert!(opened.entries().unwrap().is_some(), "the file is gone after a failure at call {call}");
+    }
+}
+
 #[tokio::test]
 async fn a_failing_disk_stops_the_member_without_acknowledging() {
     for after in 0..4 {
