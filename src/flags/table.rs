@@ -224,8 +224,10 @@ impl<S> Slot<S> {
                 }
                 None => wrong("true or false"),
             },
-            // etcd reads YAML 1.1, in which `1_000` is a number.
-            (Slot::Int(_) | Slot::Uint(_) | Slot::Uint32(_), Node::Text(text)) if text.contains('_') => {
+            // etcd reads YAML 1.1, in which `1_000` and the octal `0100` are numbers.
+            (Slot::Int(_) | Slot::Uint(_) | Slot::Uint32(_), Node::Text(text))
+                if text.contains('_') || text.starts_with('0') =>
+            {
                 self.set(settings, &text.replace('_', "")).or_else(|_| wrong("a whole number"))
             }
             (Slot::Int(_), Node::Number(number)) => self.set(settings, number).or_else(|_| wrong("a whole number")),

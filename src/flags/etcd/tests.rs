@@ -258,12 +258,12 @@ fn a_config_file_is_read_as_etcd_reads_it() {
     let path = dir.path().join("etcd.conf.yml");
     let text = "peer-transport-security: &tls {trusted-ca-file: ca.pem, client-cert-auth: true}\n\
                 client-transport-security: {<<: *tls, allowed-cn: [good]}\n\
-                snapshot-count: 1_000\ndiscovery-fallback: ''\n";
+                snapshot-count: 1_000\nmax-wals: 010\ndiscovery-fallback: ''\n";
     std::fs::write(&path, text).expect("a writable file");
     let (config, _) = config(&[&format!("--config-file={}", path.display())], &[]);
     assert_eq!(config.client_tls.trusted_ca_file, Some("ca.pem".into()));
     assert_eq!(config.client_tls.allowed_common_names, ["good"]);
-    assert_eq!(config.member.snapshot_count, 1000);
+    assert_eq!((config.member.snapshot_count, config.member.max_wals), (1000, 8));
 }
 
 #[test]
