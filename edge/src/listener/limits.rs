@@ -48,11 +48,16 @@ pub struct ListenerLimits {
     pub max_resident_bytes: Option<u64>,
 }
 
+impl ListenerLimits {
+    /// The default of `max_header_bytes`, which no flag changes.
+    pub const HEADER_BYTES: u32 = 64 << 10;
+}
+
 impl Default for ListenerLimits {
     fn default() -> ListenerLimits {
         ListenerLimits {
             max_concurrent_streams: 1000,
-            max_header_bytes: 64 << 10,
+            max_header_bytes: ListenerLimits::HEADER_BYTES,
             header_timeout: Duration::from_secs(10),
             keepalive_interval: Duration::from_secs(2 * 3600),
             keepalive_timeout: Duration::from_secs(20),

@@ -3,7 +3,7 @@
 use std::{future::Future, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use forebay_edge::{BoxError, Request, Response, grpc};
+use forebay_edge::{BoxError, Request, Response, grpc, listener::ListenerLimits};
 use forebay_proto::methods::{Method, OTHER, Scope};
 use tokio::time::Instant;
 use tonic::Status;
@@ -12,7 +12,7 @@ use super::admitted::AdmittedRequest;
 
 /// The most metadata of a call. A JSON request can have more than a gRPC request. A member would then close the
 /// connection, which other clients share.
-const METADATA_BYTES_MAX: usize = 64 << 10;
+const METADATA_BYTES_MAX: usize = ListenerLimits::HEADER_BYTES as usize;
 
 /// A routed request.
 pub(crate) struct Call {

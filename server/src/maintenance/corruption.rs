@@ -80,11 +80,9 @@ pub(crate) async fn check_at_start(
     if differing.is_empty() {
         return Ok(());
     }
-    let advice = match compare(identity.member_id, &own, &answers) {
-        Comparison::Different(ids) if ids.contains(&identity.member_id) => {
-            "remove this member, and add a new one in its place"
-        }
-        _ => "no majority disagrees with this member, so keep its data, and compare the hashes of the others",
+    let advice = match is_outvoted(identity.member_id, &own, &answers) {
+        true => "remove this member, and add a new one in its place",
+        false => "no majority disagrees with this member, so keep its data, and compare the hashes of the others",
     };
     Err(format!(
         "{} found data inconsistency with peers {} at revision {}; {advice}",
@@ -159,8 +157,7 @@ fn find_corrupt(
 ) -> Option<u64> {
     let is_same_state = before.revision == after.revision && before.compact_revision == after.compact_revision;
     // etcd names a follower here, and an operator would then refill a healthy member from the damaged leader.
-    let is_outvoted = matches!(compare(leader, before, answers), Comparison::Different(ids) if ids.contains(&leader));
-    if is_outvoted || is_same_state && before.hash != after.hash {
+    if is_outvoted(leader, before, answers) || is_same_state && before.hash != after.hash {
         return Some(leader);
     }
     let is_corrupt = |answer: &HashKvAnswer| {
@@ -221,6 +218,11 @@ fn compare(leader: u64, own: &RevisionHash, answers: &PeerHashes) -> Comparison 
     let Some(majority) = majority else { return Comparison::Different(vec![0]) };
     by_hash.remove(&majority);
     Comparison::Different(by_hash.into_values().flatten().collect())
+}
+
+/// Returns true if a majority of the members agrees on a hash other than this member's.
+fn is_outvoted(member_id: u64, own: &RevisionHash, answers: &PeerHashes) -> bool {
+    matches!(compare(member_id, own, answers), Comparison::Different(ids) if ids.contains(&member_id))
 }
 
 async fn raise(member: &Member, id: u64) {
