@@ -60,6 +60,14 @@ impl CheckPosition {
 }
 
 impl Findings {
+    /// Warns of the conditions at these paths, which hold for every request.
+    pub fn warn_of_empty_conditions(&mut self, paths: Vec<Vec<PathStep>>) {
+        for path in paths {
+            self.warn(&CheckPosition(path), "this condition is empty, so every request meets it")
+                .hint("to match nothing, remove the rule");
+        }
+    }
+
     fn error(&mut self, position: &CheckPosition, text: impl Into<String>) -> &mut Finding {
         self.errors.push(Finding { path: position.0.clone(), text: text.into(), hint: None });
         self.errors.last_mut().expect("invariant: a finding was just pushed")

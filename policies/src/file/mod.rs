@@ -51,7 +51,8 @@ pub fn load(text: &str) -> Result<LoadedPolicy, Vec<Problem>> {
     let mut reading = read::read(text).map_err(|problem| vec![stray_fence(text).unwrap_or(problem)])?;
     let mut problems = std::mem::take(&mut reading.problems);
     let Some(document) = reading.document.take() else { return Err(problems) };
-    let findings = check::check(&document.spec);
+    let mut findings = check::check(&document.spec);
+    findings.warn_of_empty_conditions(std::mem::take(&mut reading.empty_conditions));
     let located = |findings: Vec<check::Finding>| -> Vec<Problem> {
         findings.into_iter().take(FINDINGS_MAX).map(|finding| finding.locate(text)).collect()
     };

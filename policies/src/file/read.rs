@@ -18,6 +18,8 @@ use super::{
 pub(super) struct ReadDocument {
     pub document: Option<Document>,
     pub problems: Vec<Problem>,
+    /// The paths of the rules' conditions that have no entry. The document does not tell them from missing ones.
+    pub empty_conditions: Vec<Vec<PathStep>>,
     /// The paths of the removed entries, as in the file.
     removed: Vec<Vec<PathStep>>,
     /// The paths of the placeholders.
@@ -34,7 +36,7 @@ const INDEPENDENT_KEYS: [&str; 3] = ["name", "matchingPrecedence", "priorityLeve
 /// Reads a file. It fails only if the text is not valid YAML.
 pub(super) fn read(text: &str) -> Result<ReadDocument, Problem> {
     let mut root: Value = yaml_serde::from_str(text).map_err(|error| Problem::of_yaml(&error, text))?;
-    let mut reading = ReadDocument::default();
+    let mut reading = ReadDocument { empty_conditions: empty_conditions(&root), ..ReadDocument::default() };
     for unknown in schema::unknown_keys(&root) {
         let (line, column) = locate(text, &unknown.path).unwrap_or((0, 0));
         let parent = &unknown.path[..unknown.path.len() - 1];
@@ -93,6 +95,23 @@ fn has_missing_text(node: &Value) -> bool {
         }),
         _ => false,
     }
+}
+
+/// Finds the conditions that are null or an empty list, as after the last entry was commented out.
+fn empty_conditions(root: &Value) -> Vec<Vec<PathStep>> {
+    let key = |key: &str| PathStep::Key(key.to_owned());
+    let is_empty = |node: &Value| node.is_null() || node.as_sequence().is_some_and(Vec::is_empty);
+    let mut paths = Vec::new();
+    for (index, rule) in root["spec"]["flowRules"].as_sequence().into_iter().flatten().enumerate() {
+        let path = [key("spec"), key("flowRules"), PathStep::Index(index), key("match")];
+        if rule.get("match").is_some_and(Value::is_null) {
+            paths.push(path.to_vec());
+        }
+        let conditions = rule["match"].as_mapping().into_iter().flatten();
+        let names = conditions.filter(|(_, node)| is_empty(node)).filter_map(|(name, _)| name.as_str());
+        paths.extend(names.map(|name| [&path[..], &[key(name)]].concat()));
+    }
+    paths
 }
 
 impl ReadDocument {

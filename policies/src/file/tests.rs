@@ -386,6 +386,19 @@ fn contradictions_and_starvation_are_refused_with_their_line() {
 }
 
 #[test]
+fn a_condition_whose_last_entry_is_commented_out_causes_a_warning() {
+    for (condition, path) in [
+        ("\n        subjects:\n        # - agent=batch*", "line 8, column 9: spec.flowRules[0].match.subjects"),
+        (" {rpcs: [Put], touching: []}", "spec.flowRules[0].match.touching"),
+        ("\n        # rpcs: [Put]", "spec.flowRules[0].match"),
+    ] {
+        let rule = format!("  flowRules:\n    - name: a\n      matchingPrecedence: 5\n      match:{condition}");
+        let (found, wanted) = (warnings(&spec(&rule)), format!("{path}: this condition is empty"));
+        assert!(found.iter().any(|warning| warning.contains(&wanted)), "{found:?}");
+    }
+}
+
+#[test]
 fn likely_mistakes_cause_warnings() {
     let text = spec(
         "  identity: [userAgent, peerIP]
