@@ -58,6 +58,32 @@ fn gateway(dir: &Path, name: &str, upstream: &Role, flag: &str) -> Role {
 }
 
 #[test]
+fn a_dry_run_knows_how_many_keys_a_delete_removed() {
+    let scratch = tempfile::tempdir().unwrap();
+    let dir = scratch.path();
+    let up = Role::start_plain(dir, "up", &single_member_flags(&dir.join("data")));
+    for (prefix, keys) in [("/a/", 3), ("/b/", 1), ("/c/", 0), ("/d/", 3)] {
+        for key in 0..keys {
+            ctl(dir, &up, &format!("put {prefix}{key} v")).unwrap();
+        }
+        ctl(dir, &up, &format!("del --prefix {prefix}")).unwrap();
+    }
+    let rule = "{name: wide, mode: Enforce, matchingPrecedence: 1, match: {rpcs: [DeleteRange], minObjects: 3}, \
+                limits: {requests: 1/m}, onLimit: Reject}";
+    replace_policy(
+        dir,
+        &format!("apiVersion: forebay.dev/v1beta1\nkind: TrafficPolicy\nspec: {{flowRules: [{rule}]}}"),
+    );
+    let tried = Command::new(program())
+        .current_dir(dir)
+        .args(["policy", "try", "policy.yaml", "--output=json", &format!("--endpoint=127.0.0.1:{}", up.port)])
+        .output()
+        .unwrap();
+    let comparison: serde_json::Value = serde_json::from_slice(&tried.stdout).unwrap();
+    assert_eq!(comparison["refusedThen"], 1, "{comparison:#}");
+}
+
+#[test]
 fn up_enforces_a_quota_that_is_changed_while_auth_is_enabled() {
     let scratch = tempfile::tempdir().unwrap();
     let dir = scratch.path();

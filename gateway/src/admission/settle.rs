@@ -86,6 +86,7 @@ impl<'s> AdmittedCall<&'s AdmissionState> {
         let fields = match admitted.rpc {
             Rpc::Range => counter::RANGE,
             Rpc::RangeStream => counter::RANGE_STREAM,
+            Rpc::DeleteRange => counter::DELETE_RANGE,
             Rpc::Watch => counter::WATCH,
             _ => counter::NOTHING,
         };

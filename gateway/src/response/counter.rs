@@ -32,6 +32,8 @@ pub(crate) struct CountedFields {
 pub(crate) const RANGE: CountedFields = CountedFields { objects: 2, total: 4, inside: 0 };
 /// The fields of `RangeStreamResponse`, which contains a `RangeResponse`.
 pub(crate) const RANGE_STREAM: CountedFields = CountedFields { objects: 2, total: 4, inside: 1 };
+/// The fields of `DeleteRangeResponse`: the number of deleted keys.
+pub(crate) const DELETE_RANGE: CountedFields = CountedFields { objects: 0, total: 2, inside: 0 };
 /// The fields of `WatchResponse`: events.
 pub(crate) const WATCH: CountedFields = CountedFields { objects: 11, total: 0, inside: 0 };
 /// Counts bytes only.
@@ -91,7 +93,7 @@ impl ResponseCounter {
     /// Counts the next piece of the body.
     pub(crate) fn read(&mut self, mut piece: &[u8]) {
         self.counted.bytes += piece.len() as u64;
-        if self.fields.objects == 0 {
+        if self.fields.objects == 0 && self.fields.total == 0 {
             return;
         }
         while let Some((&byte, rest)) = piece.split_first() {

@@ -27,7 +27,7 @@ pub use quotas::ReplayedQuotas;
 
 use crate::{
     Accounts, Charge, ChargeDecision, Cost, ExpectedObjects, Limit, LimitRefusal, Policy, Receipt, Recording, Request,
-    RequestClass, RuleId, SizeEstimates,
+    RequestClass, Rpc, RuleId, SizeEstimates,
     quota::Resource,
     recording::{RecordedOutcome, RecordedRequest},
 };
@@ -190,9 +190,10 @@ impl<'r> Replay<'r> {
     fn arrive(&mut self, index: usize) {
         let (recorded, request) = self.recorded(index);
         let learned = request.rpc.answers_objects().then(|| self.sizes.expected(&request)).flatten();
+        let has_count = (request.rpc.lists() || request.rpc == Rpc::DeleteRange) && !request.has_only_single_keys();
         let expected = match recorded.outcome {
             RecordedOutcome::Answered { succeeded: true, actual, count }
-                if self.recording.knows_counts && request.rpc.lists() && !request.has_only_single_keys() =>
+                if self.recording.knows_counts && has_count =>
             {
                 Some(ExpectedObjects::counted(count.unwrap_or(actual.objects), learned))
             }
