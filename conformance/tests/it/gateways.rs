@@ -45,6 +45,7 @@ tests! {
     Light json_errors_have_the_format_of_the_release_behind_the_gateway;
     Light keys_only_has_leases_if_the_release_behind_the_gateway_returns_them;
     Light an_empty_range_end_reads_one_key_although_the_release_behind_the_gateway_reads_more;
+    Light an_object_quota_lets_no_update_past_the_nospace_alarm_of_an_older_etcd;
     Light g7_a_lease_ends_with_the_client_that_kept_it_through_a_gateway;
     OwnCore g13_gateways_are_restarted_one_by_one_and_etcds_own_client_sees_no_call_fail;
     Light g14_a_cluster_of_both_kinds_is_mirrored_as_one;
@@ -414,6 +415,33 @@ async fn keys_only_has_leases_if_the_release_behind_the_gateway_returns_them() -
         },
     )
     .await
+}
+
+async fn an_object_quota_lets_no_update_past_the_nospace_alarm_of_an_older_etcd() -> anyhow::Result<()> {
+    const POLICY: &str = "{apiVersion: forebay.dev/v1beta1, kind: TrafficPolicy, \
+                          spec: {quotas: [{name: few, prefix: k, mode: Enforce, hard: {objects: 100}}]}}";
+    let kind = TargetKind::Etcd(Release::V3_4);
+    require(&[kind])?;
+    let (etcd, policy) = (Target::start(kind, &[]).await?, tempfile::NamedTempFile::new()?);
+    std::fs::write(&policy, POLICY)?;
+    let policy_flag = format!("--policy={}", policy.path().display());
+    let gateway = Gateway::start(&[etcd.client.to_string()], &[&policy_flag]).await?;
+    put_key(&gateway.channel(), "k", "old").await?;
+    Call::post("/v3/maintenance/alarm", r#"{"action":"ACTIVATE","alarm":"NOSPACE"}"#).send(etcd.client).await?;
+    let began = Instant::now();
+    while !Call::get("/health").send(gateway.client).await?.body_text().contains("NOSPACE") {
+        ensure!(began.elapsed() < LIMIT, "the gateway does not report the alarm");
+        sleep(Duration::from_millis(50)).await;
+    }
+    // A gateway nests an update only while it has other writes under way.
+    let update = r#"{"success":[{"request_put":{"key":"aw==","value":"bmV3"}}]}"#;
+    let send = async |_| Call::post("/v3/kv/txn", update).send(gateway.client).await;
+    let mut answers = stream::iter(0..200).map(send).buffer_unordered(8);
+    while let Some(answer) = answers.next().await {
+        let text = answer?.body_text();
+        ensure!(text.contains("database space exceeded"), "{text}");
+    }
+    Ok(())
 }
 
 async fn an_empty_range_end_reads_one_key_although_the_release_behind_the_gateway_reads_more() -> anyhow::Result<()> {
