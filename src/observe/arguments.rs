@@ -59,7 +59,7 @@ pub fn flags() -> Vec<Flag<ObserveSettings>> {
         flag("sort", Choice(|s| &mut s.sort, &["load", "req", "obj", "size", "p99"]), "top: the column by which rows are sorted."),
         flag("by", List(|s| &mut s.by), "top: columns by which rows are grouped: client, prefix and rpc.").repeatable(),
         flag("client", Text(|s| &mut s.client), "tap: only this client, or a policy's subject: CN=kube-*."),
-        flag("prefix", Text(|s| &mut s.prefix), "tap: only requests for keys with this prefix, and very large txns."),
+        flag("prefix", Text(|s| &mut s.prefix), "tap: only requests for keys with this prefix, and very large txns; no watches."),
         flag("rpc", Text(|s| &mut s.rpc), "tap: only requests of this method."),
         flag("slower", Slot::Duration(|s| &mut s.slower), "tap: only requests that took at least this long."),
     ]

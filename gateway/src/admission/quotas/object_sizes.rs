@@ -56,7 +56,8 @@ impl<S: Handler> QuotaLayer<S> {
                     Err(answer) => return Err(answer),
                 };
             if !is_allowed {
-                self.exceeded(quota, &quota.exceeded(Resource::ObjectBytes, &quota.prefix, 0, bytes_max, bytes))
+                let budget = quota.budget(key).unwrap_or(&quota.prefix);
+                self.exceeded(quota, &quota.exceeded(Resource::ObjectBytes, budget, 0, bytes_max, bytes))
                     .map_err(|refusal| Ok(refusal.response()))?;
             }
         }
