@@ -1,6 +1,7 @@
 //! Starts a member from its files, or creates the files of a new member.
 
 pub(crate) mod error;
+mod restored_db;
 mod revision_bump;
 
 use std::{
@@ -153,10 +154,15 @@ async fn start_from_files(
         if would_mix_clusters(&task_config, &state, &log)? {
             return Err(StartError::ForeignLog { log: task_config.wal_path(), db: db.path().to_owned() });
         }
-        let mut repairs = repair_members(&task_config, &mut state, &log)?;
+        let adopted = restored_db::adopt(&mut state, &log, !is_restart)?;
+        let is_adopted = adopted.is_some();
+        let mut repairs = adopted.map_or_else(|| repair_members(&task_config, &mut state, &log), Ok)?;
         repairs.extend(state.repair_storage_version());
         // Once the log has moved on, a db file with other members counts as that of another cluster.
         files::write_repairs(&db, &repairs, &state)?;
+        if is_adopted {
+            log.begin_at_db(&state.applied, state.term, &state.membership)?;
+        }
         log.catch_up_with_db(&state.applied, state.term, &state.membership)?;
         if task_config.force_new_cluster {
             revision_bump::check(task_config.force_new_cluster_bump_amount, &state, &log)?;

@@ -7,7 +7,9 @@ use forebay_proto::{Error, etcdserverpb::*, raftpb};
 use forebay_server::{Config, InitialState, Member};
 use forebay_storage::{
     data_dir::LockedDataDir,
+    db::{self, Db},
     disk::OsDisk,
+    schema,
     wal::{self, Wal},
 };
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
@@ -438,6 +440,36 @@ async fn a_forced_cluster_keeps_writes_whose_commit_was_not_recorded() {
         };
         let forced = survivor.crashed_with(force_after_power_cut).await;
         assert_eq!(forced.range(get("a")).await.unwrap().kvs.len(), 1, "of {members}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_that_joins_a_cluster_forced_from_a_restored_db_file_gets_its_keys() {
+    // The restore may have been for another member, and the flags may still list lost ones.
+    for (is_moved, lost) in [(false, 0), (true, 0), (false, 2)] {
+        let mut cluster = Cluster::start(1, |_| {}).await;
+        cluster.nodes[0].put(put("a", "1")).await.unwrap();
+        let mut restored = cluster.nodes.remove(0).stopped().await;
+        std::fs::remove_dir_all(restored.config.wal_path()).unwrap();
+        let db = Db::open(restored.config.snap_path().join("db"), db::Options::default()).unwrap();
+        let mut txn = db.begin_write().unwrap();
+        schema::applied(1, 1).iter().for_each(|value| value.put(&mut txn).unwrap());
+        txn.commit().unwrap();
+        drop(db);
+        if is_moved {
+            cluster.list[0].1 = vec![port().url];
+        }
+        let lost = (0..lost).map(|number| (format!("lost{number}"), vec![port().url]));
+        let list: Vec<_> = cluster.list.iter().cloned().chain(lost).collect();
+        configure(&mut restored.config, "m0", &list[0].1[0], &list);
+        restored.config.force_new_cluster = true;
+        let mut forced = restored.start().await.stopped().await;
+        forced.config.force_new_cluster = false;
+        cluster.nodes.push(forced.start().await);
+        let joined = cluster.join(&HeaderMap::new(), |_| {}).await;
+        assert_eq!(joined.range(get("a")).await.unwrap().kvs.len(), 1, "{list:?}");
+        assert_eq!(joined.member_list(MemberListRequest::default()).await.unwrap().members.len(), 2);
+        assert_eq!(cluster.agree().await, 2);
     }
 }
 
