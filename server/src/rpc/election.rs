@@ -22,9 +22,11 @@ async fn win(caller: &LocalClient, request: CampaignRequest) -> Result<CampaignR
         WaitingKey::put(caller, concurrency::prefix(&request.name), lease, Some(request.value)).await?;
     let leader = LeaderKey { name: request.name, key: waiting_key.key(), rev: waiting_key.created, lease };
     let waited = waiting_key.wait_until_first().await;
-    // Delete the key only if the client stops waiting. After an error the key stays until its lease expires, as in
-    // etcd.
-    waiting_key.keep();
+    // As in etcd, the key goes only if the client or the member stops. After other errors it stays with its lease.
+    match waited.is_err() && caller.member().is_draining() {
+        true => waiting_key.leave().await,
+        false => waiting_key.keep(),
+    }
     waited?.ok_or_else(not_leader)?;
     Ok(CampaignResponse { header: Some(header), leader: Some(leader) })
 }

@@ -334,6 +334,7 @@ async fn waiters_may_try_another_member_when_this_one_stops() {
     for mut waiter in waiters {
         assert_eq!(refusal(waiter.next_bytes().await), (Code::Unavailable, "etcdserver: server stopped".to_owned()));
     }
+    assert_eq!(keys(&node).await, ["e/1", "l/1"], "those who were refused do not become first later");
 }
 
 #[tokio::test]
