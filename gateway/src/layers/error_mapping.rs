@@ -3,7 +3,8 @@
 //! etcd's own errors keep their code and text. There are a few exceptions, because of how etcd's clients react:
 //!
 //! - A mutation that ends in DEADLINE_EXCEEDED or CANCELLED becomes UNAVAILABLE `etcdserver: request timed out`. After
-//!   either code, clientv3 sends the call again up to 100 times, even a Put.
+//!   either code, clientv3 sends the call again up to 100 times, even a Put. A Lock or Campaign keeps
+//!   DEADLINE_EXCEEDED, which tells its client that somebody else is first. Sent again, it finds its own key.
 //! - A watch or keep-alive stream that breaks, or ends in INTERNAL or CANCELLED, becomes UNAVAILABLE after a pause.
 //!   After INTERNAL, clientv3 reopens the stream at once and without back-off. CANCELLED ends every watch of the
 //!   stream.
@@ -86,7 +87,9 @@ impl SafeStatus {
 fn of_failure(method: &Method, failure: &CallFailure) -> SafeStatus {
     match (failure, method.effect) {
         (CallFailure::Refused(status), _) => SafeStatus::now(status.clone(), "refused"),
-        (CallFailure::DeadlineExceeded, Effect::Mutation) => SafeStatus::now(Error::Timeout, "deadline"),
+        (CallFailure::DeadlineExceeded, Effect::Mutation) if !method.rpc.waits_for_clients() => {
+            SafeStatus::now(Error::Timeout, "deadline")
+        }
         (CallFailure::DeadlineExceeded, _) => SafeStatus::now(Error::DeadlineExceeded, "deadline"),
         (CallFailure::Unreachable, Effect::Mutation) => SafeStatus::now(never_sent(), "unreachable"),
         // No pause here: the call has already waited while the gateway looked for an endpoint.
@@ -113,6 +116,7 @@ fn of_status(method: &Method, headers: &HeaderMap) -> Option<SafeStatus> {
         return None;
     }
     match (method.effect, code) {
+        (Effect::Mutation, Code::DeadlineExceeded) if method.rpc.waits_for_clients() => None,
         (Effect::Mutation, Code::DeadlineExceeded | Code::Cancelled) => {
             Some(SafeStatus::now(Error::Timeout, "deadline"))
         }
@@ -295,17 +299,22 @@ mod tests {
             ]
         };
         for method in forebay_proto::methods::METHODS.iter().filter(|method| method.effect == Effect::Mutation) {
+            let waits = ["/v3lockpb.Lock/Lock", "/v3electionpb.Election/Campaign"].contains(&method.path);
             for failure in failures() {
                 let mapped = of_failure(method, &failure);
-                assert_eq!(mapped.status.code(), Code::Unavailable, "{} {failure}", method.path);
+                let has_waited = waits && matches!(failure, CallFailure::DeadlineExceeded);
+                let code = if has_waited { Code::DeadlineExceeded } else { Code::Unavailable };
+                assert_eq!(mapped.status.code(), code, "{} {failure}", method.path);
                 let resent = mapped.status.message() == "there is no connection available";
                 let never_sent = matches!(failure, CallFailure::Unreachable | CallFailure::Draining);
                 assert_eq!(resent, never_sent, "{} {failure}", method.path);
             }
             for code in [Code::DeadlineExceeded, Code::Cancelled] {
-                let mapped = of_status(method, &headers(code, "whatever")).expect("a remedy");
-                assert_eq!(mapped.status.code(), Code::Unavailable);
-                assert_eq!(mapped.status.message(), "etcdserver: request timed out");
+                let mapped = of_status(method, &headers(code, "whatever"));
+                assert_eq!(mapped.is_none(), waits && code == Code::DeadlineExceeded, "{} {code}", method.path);
+                assert!(mapped.is_none_or(
+                    |mapped| Error::Timeout.matches(&mapped.status) && mapped.status.code() == Code::Unavailable
+                ));
             }
         }
     }
