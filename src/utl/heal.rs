@@ -209,6 +209,13 @@ async fn replace(
     let add = match listed.members.iter().find(|member| member.id == old) {
         Some(member) => {
             ensure!(answered_by != old, "member {old:x} is still running: it answers through --endpoints");
+            let is_listed = |url: &Url| member.peer_ur_ls.contains(&url.to_string());
+            ensure!(
+                settings.peer_urls.iter().all(is_listed),
+                "the cluster lists member {old:x} at {}; to move it, first run `forebay ctl member update {old:x} \
+                 --peer-urls=URL`, or else leave --initial-advertise-peer-urls out",
+                member.peer_ur_ls.join(",")
+            );
             check_stopped(settings, member, logged.is_some()).await?;
             let add = MemberAddRequest { peer_ur_ls: member.peer_ur_ls.clone(), is_learner: member.is_learner };
             writeln!(out, "replacing member {old:x}; if this is interrupted, {}", how_to_resume(old, &add))?;

@@ -134,20 +134,23 @@ impl ConnectionSettings {
 
     /// Logs in at one endpoint after the other, until `call` succeeds in time. Returns that session and the result.
     pub async fn first<T>(&self, call: impl AsyncFn(&Session) -> anyhow::Result<T>) -> anyhow::Result<(Session, T)> {
-        let mut failed = anyhow::anyhow!("--endpoints names no member");
+        // The last endpoint may be the stopped member, whose error would hide a wrong password.
+        let mut errors = Vec::new();
         for endpoint in self.addresses()? {
             let attempt = async {
                 let session = self.open(&endpoint).await?;
                 let answered = tokio::time::timeout(TIMEOUT, call(&session)).await;
                 let answer = answered.with_context(|| format!("{endpoint} does not answer"))??;
-                Ok((session, answer))
+                anyhow::Ok((session, answer))
             };
             match attempt.await {
                 Ok(answered) => return Ok(answered),
-                Err(error) => failed = error,
+                Err(error) => errors.push(format!("{error:#}")),
             }
         }
-        Err(failed)
+        errors.dedup();
+        anyhow::ensure!(!errors.is_empty(), "--endpoints names no member");
+        anyhow::bail!(errors.join("; "))
     }
 
     /// Finds out what is behind a client URL of a member.

@@ -77,6 +77,17 @@ fn wrong_ports_and_directories_are_named_and_a_member_heals_through_a_gateway() 
         (format!("utl snapshot save backup --endpoints={peer}"), "not a peer port"),
         (format!("utl heal --data-dir=m2/member --member=1 --endpoints={gateway_url}"), "the directory above it"),
         (format!("utl heal --data-dir=. --member=1 --endpoints={gateway_url}"), "but ./m0 has"),
+        (format!("utl heal --data-dir=m2/member/snap --member=1 --endpoints={gateway_url}"), "is a part of a data"),
+        (format!("utl heal --data-dir=m2/member/wal --member=1 --endpoints={gateway_url}"), "is a part of a data"),
+        (format!("utl heal --force --data-dir=m2 --endpoints={peer},127.0.0.1:{own_peer_port}"), "not a peer port"),
+        (
+            format!(
+                "utl heal --force --data-dir=m2 --initial-advertise-peer-urls=http://{peer} --endpoints={gateway_url}"
+            ),
+            "to move it, first run",
+        ),
+        ("utl snapshot status m2".to_owned(), "m2 is a directory"),
+        ("utl snapshot restore m2 --data-dir=new".to_owned(), "m2 is a directory"),
         (
             format!(
                 "server --data-dir=m2/member --listen-peer-urls=http://127.0.0.1:{own_peer_port} {}",

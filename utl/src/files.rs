@@ -134,8 +134,8 @@ pub fn has_digest(len: u64) -> bool {
     len % DB_SIZE_UNIT == DIGEST as u64
 }
 
-/// Refuses a snapshot that is compressed or in an archive.
-pub(crate) fn must_be_unpacked(path: &Path) -> Result<()> {
+/// Refuses a snapshot that is a directory, compressed or in an archive.
+pub(crate) fn must_be_plain_file(path: &Path) -> Result<()> {
     const FORMATS: [(&str, usize, &[u8]); 6] = [
         ("gzip", 0, b"\x1f\x8b"),
         ("bzip2", 0, b"BZh"),
@@ -144,6 +144,12 @@ pub(crate) fn must_be_unpacked(path: &Path) -> Result<()> {
         ("zip", 0, b"PK\x03\x04"),
         ("tar", 257, b"ustar"),
     ];
+    if path.is_dir() {
+        return Err(Error::refused_with(
+            format!("{} is a directory", path.display()),
+            "name a snapshot file; the db file of a data directory is member/snap/db",
+        ));
+    }
     let first_bytes = first_bytes(path);
     let is_format = |at: usize, magic| first_bytes.get(at..).is_some_and(|bytes| bytes.starts_with(magic));
     match FORMATS.iter().find(|(_, at, magic)| is_format(*at, magic)) {

@@ -76,9 +76,21 @@ impl Files {
                 "give the directory above it as --data-dir; nothing was changed",
             ));
         }
+        if self.is_inside_member_dir() {
+            return Err(Error::refused_with(
+                format!("{} is a part of a data directory", self.data_dir.display()),
+                "give the directory that contains `member` as --data-dir; nothing was changed",
+            ));
+        }
         let wrong = check::check(&self.data_dir, Some(&self.wal_dir()), wait).into_iter().filter_map(|c| c.found.err());
         let (unseen, damage): (Vec<_>, Vec<_>) = wrong.partition(is_no_damage);
         unseen.into_iter().next().map_or_else(|| Ok(damage.into_iter().next()), Err)
+    }
+
+    /// Returns true if the data directory is a member's directory `snap`, or that of its log.
+    fn is_inside_member_dir(&self) -> bool {
+        let has_log = self.wal_dir.is_none() && wal::written_at(&self.data_dir).is_some();
+        (has_log || self.data_dir.join("db").is_file()) && !self.data_dir.join("member").exists()
     }
 
     /// Returns true if the files are those of [`Files::begin_anew`], and their member has not run yet.
@@ -222,8 +234,9 @@ impl Files {
         }
         dirs.push(member_dir.to_owned());
         let of_dir = |dir: &PathBuf| {
-            let of_db = Ownership::of_db(&dir.join("snap/db")).ok();
-            of_db.or_else(|| Ownership::in_dir(dir).ok().filter(|owner| !owner.is_root()))
+            // etcdutl gives a db file that it has defragmented to its own user, who is often root.
+            let owners = [Ownership::of_db(&dir.join("snap/db")).ok(), Ownership::in_dir(dir).ok()];
+            owners.into_iter().flatten().find(|owner| !owner.is_root()).or(owners[0])
         };
         dirs.iter().rev().find_map(of_dir).map_or_else(|| Ownership::in_dir(&self.data_dir), Ok)
     }

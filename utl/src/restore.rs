@@ -81,7 +81,7 @@ impl Restore {
     /// Runs the restore. After an error, the new files are removed.
     pub fn run(&self) -> Result<RestoreReport> {
         let cluster = Cluster::of(self)?;
-        files::must_be_unpacked(&self.snapshot)?;
+        files::must_be_plain_file(&self.snapshot)?;
         let data_dir = without_missing_detours(&self.data_dir);
         files::must_be_empty(&data_dir)?;
         let wal_dir = self.wal_dir.as_deref().map_or_else(|| files::wal_dir(&data_dir), without_missing_detours);

@@ -21,7 +21,7 @@ struct Json<'s> {
 
 /// Reads a snapshot, or a db file that no member is using, and checks every page. Takes memory for each live key.
 pub fn status(path: &Path) -> Result<Status> {
-    files::must_be_unpacked(path)?;
+    files::must_be_plain_file(path)?;
     files::open_read_only(path, std::time::Duration::from_millis(1))
         .and_then(|db| schema::read_status(&db.begin_read()).map_err(Error::schema(path)))
         .map_err(|error| error.in_backup(path))

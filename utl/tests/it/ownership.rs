@@ -84,6 +84,17 @@ fn a_file_that_is_changed_or_replaced_keeps_owner_group_and_mode() {
 }
 
 #[test]
+fn a_member_whose_db_file_root_has_replaced_keeps_its_owner() {
+    let Some(dir) = services_dir() else { return };
+    let restore = restore(&snapshot(dir.path(), &[]));
+    restore.run().unwrap();
+    chown(db_path(&restore.data_dir), Some(0), Some(0)).unwrap();
+    let files = Files { data_dir: restore.data_dir.clone(), wal_dir: None };
+    files.begin_anew(files.lock(WAIT).unwrap(), Identity { member_id: 1, cluster_id: 2 }).unwrap();
+    is_the_services(&restore.data_dir.join("member"), (0o700, 0o600));
+}
+
+#[test]
 fn a_member_in_a_directory_of_root_keeps_its_owner_without_a_db_file_and_after_an_interruption() {
     for is_interrupted in [false, true] {
         let Some(dir) = services_dir() else { return };
