@@ -31,6 +31,7 @@ pub use client::{ClientOptions, Connector, ServerVerification};
 pub use handshake_failure::HandshakeFailure;
 pub use identity::AllowedCertificates;
 pub use protocol::{Protocol, Version};
+pub use revocation::check_revocation_lists;
 pub use self_signed::self_signed;
 pub use server::{Acceptor, ClientVerification, ServerOptions};
 pub use validity::CertificateValidity;
@@ -89,6 +90,9 @@ fn with_advice(error: io::Error) -> io::Error {
         }
         Some(E::InvalidCertificate(CertificateError::ApplicationVerificationFailure)) => {
             "the peer's certificate has none of the allowed common names or host names"
+        }
+        Some(E::InvalidCertificate(CertificateError::UnsupportedSignatureAlgorithmContext { .. })) => {
+            "the peer's certificate is signed with an unsupported algorithm, such as SHA-1; issue it again with SHA-256"
         }
         Some(E::NoCertificatesPresented) => "the peer must present a certificate signed by a trusted CA",
         Some(E::AlertReceived(AlertDescription::UnknownCA)) => {

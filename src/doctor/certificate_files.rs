@@ -5,7 +5,7 @@ use std::{
     path::{self, Path, PathBuf},
 };
 
-use forebay_edge::tls::{CertificateValidity, Error, KeyPair, certificates};
+use forebay_edge::tls::{CertificateValidity, Error, KeyPair, certificates, check_revocation_lists};
 
 /// The certificate files of a process.
 #[derive(Clone, Default)]
@@ -18,6 +18,8 @@ pub struct CertificateFiles {
     pub reloaded: Vec<KeyPair>,
     /// The one among them that must have no common name.
     pub anonymous: Option<KeyPair>,
+    /// The revocation lists that it obeys.
+    pub revocation_lists: Vec<PathBuf>,
 }
 
 impl CertificateFiles {
@@ -43,7 +45,9 @@ impl CertificateFiles {
         });
         let authorities =
             self.authorities.iter().filter_map(|path| Some((path, lasting_reason(certificates(path).err()?)?)));
-        pairs.chain(authorities).filter_map(|(path, reason)| Some((path::absolute(path).ok()?, reason)))
+        let lists = self.revocation_lists.iter();
+        let lists = lists.filter_map(|path| Some((path, lasting_reason(check_revocation_lists(path).err()?)?)));
+        pairs.chain(authorities).chain(lists).filter_map(|(path, reason)| Some((path::absolute(path).ok()?, reason)))
     }
 
     /// Reads each file. Of several CAs in a file, only the one that expires last counts: a file may keep replaced ones,

@@ -76,7 +76,10 @@ impl ValidityGauges {
         Ok(ValidityGauges {
             not_before: gauge(NOT_BEFORE, "Time from which a certificate or CA of this process is valid.")?,
             not_after: gauge(NOT_AFTER, "Time at which a certificate or CA of this process expires.")?,
-            refused: gauge(REFUSED, "1 if the process cannot use a renewed certificate, and keeps the previous one.")?,
+            refused: gauge(
+                REFUSED,
+                "1 if the process cannot use a new certificate or revocation list, and keeps the previous one.",
+            )?,
         })
     }
 
@@ -84,7 +87,8 @@ impl ValidityGauges {
     fn update(&self, files: &CertificateFiles) {
         let read = files.read();
         let refused: Vec<_> = files.refused().map(|(path, _)| path).collect();
-        for path in read.iter().map(|(path, _)| path).chain(&refused) {
+        let lists: Vec<_> = files.revocation_lists.iter().flat_map(std::path::absolute).collect();
+        for path in read.iter().map(|(path, _)| path).chain(&lists).chain(&refused) {
             self.refused.with_label_values(&[&path.display().to_string()]).set(refused.contains(path).into());
         }
         for (path, validity) in read.iter().filter(|(path, _)| !refused.contains(path)) {
@@ -130,6 +134,18 @@ mod tests {
         assert_eq!((shown(), refused()), (new, 0));
         fs::remove_file(&used.certificate).unwrap();
         assert_eq!((shown(), refused()), (new, 1), "the certificate is missing");
+    }
+
+    #[test]
+    fn a_revocation_list_counts_as_refused_while_it_is_broken() {
+        let (authority, gauges) = (Authority::new("ca"), ValidityGauges::register(&Registry::new()).unwrap());
+        let files = CertificateFiles { revocation_lists: vec![authority.crl()], ..CertificateFiles::default() };
+        let whole = authority.revoke(&[7]);
+        for (list, expected) in [(&whole[..], 0), (&whole[..100], 1), (&whole[..], 0)] {
+            fs::write(authority.crl(), list).unwrap();
+            gauges.update(&files);
+            assert_eq!(gauges.refused.with_label_values(&[authority.crl().to_str().unwrap()]).get(), expected);
+        }
     }
 
     #[test]

@@ -72,6 +72,11 @@ pub(super) fn verifies_clients<'a>(files: &TlsFiles, urls: impl IntoIterator<Ite
     urls.into_iter().any(Url::is_tls) && !matches!(client_verification(files), ClientVerification::None)
 }
 
+/// Returns the file with the revocation lists, if it is used and can be read more than once.
+fn revocation_lists(files: &TlsFiles) -> Option<PathBuf> {
+    files.crl_file.clone().filter(|path| client_verification(files) != ClientVerification::None && path.is_file())
+}
+
 fn server_options(files: &TlsFiles, identity: KeyPair, protocol: Protocol) -> ServerOptions {
     let (verify, allowed) = (client_verification(files), allowed_certificates(files));
     ServerOptions { verify, revoked: files.crl_file.clone(), allowed, protocol, ..ServerOptions::new(identity) }
@@ -84,7 +89,15 @@ fn acceptor(files: &TlsFiles, identity: KeyPair, protocol: Protocol) -> anyhow::
 /// Returns a self-signed certificate for these addresses. It is stored where etcd stores its own.
 fn self_signed_key_pair(data_dir: &Path, side: &str, urls: &[Url], years: u64) -> anyhow::Result<KeyPair> {
     let hosts: Vec<String> = urls.iter().filter_map(Url::host).map(str::to_owned).collect();
-    Ok(self_signed(&data_dir.join("fixtures").join(side), &hosts, years)?)
+    let dir = data_dir.join("fixtures").join(side);
+    let pair = self_signed(&dir, &hosts, years)?;
+    // Members do not verify each other's self-signed certificates.
+    if side != "peer" {
+        for warning in warnings(&pair.certificate, None).into_iter().flatten() {
+            tracing::warn!("{warning}; to get a new one, delete {} and restart", dir.display());
+        }
+    }
+    Ok(pair)
 }
 
 /// Returns the certificate for one side of a member. Creates one if `auto_tls` is set.
@@ -128,9 +141,11 @@ fn warn<'a>(shown: impl IntoIterator<Item = (&'a Option<PathBuf>, Option<&'a Pat
 pub(super) fn member(config: &ServerConfig) -> anyhow::Result<(Option<Acceptor>, PeerTls)> {
     let (clients, peers) = (member_clients(config)?, member_peers(config)?);
     let (files, peer_files) = (&config.client_tls, &config.peer_tls);
+    let peer_authorities = peer_files.trusted_ca_file.as_deref();
     let shown = [
         clients.is_some().then_some((&files.cert_file, None)),
-        peers.connector.is_some().then_some((&peer_files.cert_file, peer_files.trusted_ca_file.as_deref())),
+        peers.connector.is_some().then_some((&peer_files.cert_file, peer_authorities)),
+        peers.connector.is_some().then_some((&peer_files.client_cert_file, peer_authorities)),
     ];
     warn(shown.into_iter().flatten());
     Ok((clients, peers))
@@ -149,6 +164,7 @@ pub(super) fn member_certificates(config: &ServerConfig) -> CertificateFiles {
             .flatten()
             .collect(),
         anonymous: None,
+        revocation_lists: [clients, peers].into_iter().filter_map(revocation_lists).collect(),
     }
     .without_unreadable()
 }
@@ -163,6 +179,7 @@ pub(super) fn gateway_certificates(config: &GatewayConfig) -> CertificateFiles {
         authorities: clients.trusted_ca_file.iter().chain(upstream_ca).cloned().collect(),
         reloaded: given_key_pair(clients).into_iter().chain(identity.clone()).collect(),
         anonymous: identity.filter(|_| !config.tls.upstream.allow_common_name),
+        revocation_lists: revocation_lists(clients).into_iter().collect(),
     }
     .without_unreadable()
 }
@@ -218,8 +235,10 @@ fn member_peers(config: &ServerConfig) -> anyhow::Result<PeerTls> {
         protocol: member_protocol(config),
         alpn,
     };
-    // Raft messages arrive on the connections that a member opens, so the allowed names apply to these too.
-    let connector = Connector::restricted(options, allowed_certificates(files));
+    // Raft messages arrive on the connections that a member opens, so the allowed names and the revocation lists apply
+    // to these too.
+    let revoked = revocation_lists(files).filter(|_| listens);
+    let connector = Connector::restricted(options, allowed_certificates(files), revoked);
     let connector = match connector {
         // The system has no CAs. A connection that needs them reports the missing flags.
         Err(_) if has_no_files => None,

@@ -10,7 +10,7 @@ use std::{
 };
 
 use tokio::{
-    io::{AsyncRead, ReadBuf},
+    io::{AsyncRead, AsyncWrite, ReadBuf},
     sync::mpsc,
 };
 
@@ -27,20 +27,43 @@ pub(super) const CLOSED: &str = "the connection was closed before the server ans
 /// Passes a connection on, and sends the result of its first read to `report`. That channel is closed when the
 /// connection is dropped.
 pub(super) fn observe(connection: impl Connection, report: mpsc::Sender<Result<(), String>>) -> impl Connection {
-    let (reader, writer) = tokio::io::split(connection);
-    tokio::io::join(FirstRead { reader, report, has_read: false }, writer)
+    FirstRead { connection, report, has_read: false }
 }
 
-struct FirstRead<R> {
-    reader: R,
+struct FirstRead<C> {
+    connection: C,
     report: mpsc::Sender<Result<(), String>>,
     has_read: bool,
 }
 
-impl<R: AsyncRead + Unpin> AsyncRead for FirstRead<R> {
+impl<C> FirstRead<C> {
+    /// Lets a write that fails before the first read count as `done`. A server that refuses the client's certificate
+    /// closes the connection, and only a read finds its reason.
+    fn unless_refused<T>(&self, written: io::Result<T>, done: T) -> Poll<io::Result<T>> {
+        Poll::Ready(if self.has_read { written } else { Ok(written.unwrap_or(done)) })
+    }
+}
+
+impl<C: AsyncWrite + Unpin> AsyncWrite for FirstRead<C> {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        let written = ready!(Pin::new(&mut self.connection).poll_write(cx, bytes));
+        self.unless_refused(written, bytes.len())
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let flushed = ready!(Pin::new(&mut self.connection).poll_flush(cx));
+        self.unless_refused(flushed, ())
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.connection).poll_shutdown(cx)
+    }
+}
+
+impl<C: AsyncRead + Unpin> AsyncRead for FirstRead<C> {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let before = buffer.filled().len();
-        let read = ready!(Pin::new(&mut self.reader).poll_read(cx, buffer));
+        let read = ready!(Pin::new(&mut self.connection).poll_read(cx, buffer));
         if !std::mem::replace(&mut self.has_read, true) {
             // Nobody listens if the attempt has timed out.
             let _ = self.report.try_send(match (&read, &buffer.filled()[before..]) {

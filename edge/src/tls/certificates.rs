@@ -43,6 +43,13 @@ pub(super) fn unusable(path: &Path, what: &'static str, reason: impl ToString) -
     Error::Unusable { path: path.to_owned(), what, reason: reason.to_string() }
 }
 
+fn malformed(path: &Path, what: &'static str, error: &pem::Error) -> Error {
+    match error {
+        pem::Error::MissingSectionEnd { .. } => unusable(path, what, "the file is cut off"),
+        _ => unusable(path, what, error),
+    }
+}
+
 /// The certificates in a file.
 pub fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, Error> {
     let bytes = read(path)?;
@@ -50,8 +57,7 @@ pub fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, Error> 
     match read {
         Ok(found) if found.is_empty() => Err(missing(path, &bytes, "certificate")),
         Ok(found) => Ok(found),
-        Err(pem::Error::MissingSectionEnd { .. }) => Err(unusable(path, "the certificates", "the file is cut off")),
-        Err(error) => Err(unusable(path, "the certificates", error)),
+        Err(error) => Err(malformed(path, "the certificates", &error)),
     }
 }
 
@@ -113,7 +119,7 @@ pub(super) fn key_pair(pair: &KeyPair, provider: &CryptoProvider) -> Result<Arc<
         Err(pem::Error::NoItemsFound) => {
             key_with_unusual_label(&key_bytes, &in_key).ok_or_else(|| missing(key, &key_bytes, "private key"))?
         }
-        Err(error) => return Err(unusable(key, "the private key", error)),
+        Err(error) => return Err(malformed(key, "the private key", &error)),
     };
     // As in Go, the content tells the format, because some tools write the wrong label.
     let private = PrivateKeyDer::try_from(private.secret_der().to_vec()).unwrap_or(private);
@@ -147,7 +153,7 @@ pub(super) fn revocation_lists(path: &Path) -> Result<Vec<CertificateRevocationL
         }
         Ok(lists) if lists.is_empty() => Ok(vec![CertificateRevocationListDer::from(bytes)]),
         Ok(lists) => Ok(lists),
-        Err(error) => Err(unusable(path, "the revocation lists", error)),
+        Err(error) => Err(malformed(path, "the revocation lists", &error)),
     }
 }
 

@@ -16,6 +16,7 @@ use super::{
     AllowedCertificates, Error, KeyPair, Protocol, certificates,
     identity::common_name,
     reload::{Reload, ReloadedFromFiles},
+    revocation::RevokedCertificates,
     trust::TrustedCertificates,
     verify::{AnyServer, ServerVerifier},
 };
@@ -76,32 +77,36 @@ impl ClientOptions {
         let provider = self.protocol.provider()?;
         let builder =
             ClientConfig::builder_with_provider(provider.clone()).with_protocol_versions(&self.protocol.versions())?;
-        let verifier = reload.or_previous(self.verifier(&provider, restrictions), |old| &old.verifier)?;
+        let trusted = reload.or_previous(self.read_trusted(&provider), |old| &old.trusted)?;
+        let revoked = restrictions.revoked.as_deref().map(RevokedCertificates::read).transpose();
+        let revoked = reload.or_previous(revoked.map(|read| Arc::new(read.unwrap_or_default())), |old| &old.revoked)?;
+        let verifier: Arc<dyn ServerCertVerifier> = match trusted.clone() {
+            None => Arc::new(AnyServer(provider.signature_verification_algorithms)),
+            Some(trusted) => Arc::new(ServerVerifier {
+                trusted,
+                revoked: Arc::clone(&revoked),
+                allowed: restrictions.servers.clone(),
+                discovery_domain: self.discovery_domain.clone(),
+            }),
+        };
         let identity = reload.or_previous(self.read_identity(&provider, restrictions), |old| &old.identity)?;
         self.identity.iter().for_each(|pair| reload.warn_about(&pair.certificate));
-        let builder = builder.dangerous().with_custom_certificate_verifier(Arc::clone(&verifier));
+        let builder = builder.dangerous().with_custom_certificate_verifier(verifier);
         let mut config = match identity.clone() {
             None => builder.with_no_client_auth(),
             Some(pair) => builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(pair))),
         };
         config.alpn_protocols = self.alpn.iter().map(|name| name.as_bytes().to_vec()).collect();
-        Ok(LoadedClient { config: Arc::new(config), verifier, identity })
+        Ok(LoadedClient { config: Arc::new(config), trusted, revoked, identity })
     }
 
-    fn verifier(
-        &self,
-        provider: &CryptoProvider,
-        restrictions: &Restrictions,
-    ) -> Result<Arc<dyn ServerCertVerifier>, Error> {
-        let trusted = match &self.verify {
-            ServerVerification::InsecureSkip => {
-                return Ok(Arc::new(AnyServer(provider.signature_verification_algorithms)));
-            }
+    /// Returns `None` if servers are not verified.
+    fn read_trusted(&self, provider: &CryptoProvider) -> Result<Option<Arc<TrustedCertificates>>, Error> {
+        Ok(Some(Arc::new(match &self.verify {
+            ServerVerification::InsecureSkip => return Ok(None),
             ServerVerification::Authorities(path) => TrustedCertificates::read(path, provider)?,
             ServerVerification::System => TrustedCertificates::system(provider)?,
-        };
-        let (allowed, discovery_domain) = (restrictions.servers.clone(), self.discovery_domain.clone());
-        Ok(Arc::new(ServerVerifier { trusted, allowed, discovery_domain }))
+        })))
     }
 
     fn read_identity(
@@ -124,6 +129,8 @@ impl ClientOptions {
 /// Demands on certificates, besides their validity.
 struct Restrictions {
     servers: AllowedCertificates,
+    /// The revocation lists for servers.
+    revoked: Option<PathBuf>,
     /// True if the client's own certificate must have no common name.
     is_anonymous: bool,
 }
@@ -131,7 +138,8 @@ struct Restrictions {
 /// The library's settings, and the parts of them that come from files.
 struct LoadedClient {
     config: Arc<ClientConfig>,
-    verifier: Arc<dyn ServerCertVerifier>,
+    trusted: Option<Arc<TrustedCertificates>>,
+    revoked: Arc<RevokedCertificates>,
     identity: Option<Arc<CertifiedKey>>,
 }
 
@@ -145,23 +153,29 @@ pub struct Connector {
 impl Connector {
     /// Creates a connector. It reads the files once, so that errors are reported at start.
     pub fn new(options: ClientOptions) -> Result<Connector, Error> {
-        Connector::restricted(options, AllowedCertificates::Any)
+        Connector::restricted(options, AllowedCertificates::Any, None)
     }
 
-    /// Like [`Connector::new`], for servers whose verified certificate must also be among the `allowed` ones.
-    pub fn restricted(options: ClientOptions, allowed: AllowedCertificates) -> Result<Connector, Error> {
-        Connector::load(options, Restrictions { servers: allowed, is_anonymous: false })
+    /// Like [`Connector::new`], for servers whose verified certificate must also be among the `allowed` ones, and
+    /// in none of the lists in the file `revoked`.
+    pub fn restricted(
+        options: ClientOptions,
+        allowed: AllowedCertificates,
+        revoked: Option<PathBuf>,
+    ) -> Result<Connector, Error> {
+        Connector::load(options, Restrictions { servers: allowed, revoked, is_anonymous: false })
     }
 
     /// Like [`Connector::new`], but never presents a certificate with a common name, not even a renewed one. A server
     /// would take that name as the user of calls that are forwarded for others.
     pub fn anonymous(options: ClientOptions) -> Result<Connector, Error> {
-        Connector::load(options, Restrictions { servers: AllowedCertificates::Any, is_anonymous: true })
+        Connector::load(options, Restrictions { servers: AllowedCertificates::Any, revoked: None, is_anonymous: true })
     }
 
     fn load(options: ClientOptions, restrictions: Restrictions) -> Result<Connector, Error> {
         let server_name = options.fixed_name().map(server_name).transpose()?;
-        let loaded = ReloadedFromFiles::new(options.paths(), move |reload| options.build(&restrictions, reload))?;
+        let paths = options.paths().into_iter().chain(restrictions.revoked.clone()).collect();
+        let loaded = ReloadedFromFiles::new(paths, move |reload| options.build(&restrictions, reload))?;
         Ok(Connector { loaded: Arc::new(loaded), server_name })
     }
 

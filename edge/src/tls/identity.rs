@@ -39,7 +39,7 @@ pub(super) fn common_name(certificate: &CertificateDer<'_>) -> Option<String> {
 /// wildcards with only one other label, such as `*.etcd`.
 pub(super) fn is_valid_for_name(certificate: &CertificateDer<'_>, name: &str) -> bool {
     let Some(certificate) = Certificate::read(certificate) else { return false };
-    match name.parse::<IpAddr>() {
+    match name.strip_circumfix('[', ']').unwrap_or(name).parse::<IpAddr>() {
         Ok(address) => certificate.addresses().any(|own| own.to_canonical() == address.to_canonical()),
         Err(_) => certificate.hosts().any(|own| covers(own, name)),
     }

@@ -51,6 +51,11 @@ impl RevokedCertificates {
     }
 }
 
+/// Fails if the revocation lists in a file cannot be used.
+pub fn check_revocation_lists(path: &Path) -> Result<(), Error> {
+    RevokedCertificates::read(path).map(drop)
+}
+
 /// Identifies an issuer by its common name if it has one, because a list and a certificate may encode the same name
 /// with different string types.
 fn issuer_key(name: &[u8]) -> Vec<u8> {

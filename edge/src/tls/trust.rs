@@ -177,7 +177,8 @@ fn certificate_error(error: webpki::Error) -> CertificateError {
         E::InvalidSignatureForPublicKey => CertificateError::BadSignature,
         E::UnsupportedSignatureAlgorithmContext(context) => CertificateError::UnsupportedSignatureAlgorithmContext {
             signature_algorithm_id: context.signature_algorithm_id,
-            supported_algorithms: context.supported_algorithms,
+            // A message would list them as hundreds of numbers.
+            supported_algorithms: Vec::new(),
         },
         E::RequiredEkuNotFoundContext(context) => CertificateError::InvalidPurposeContext {
             required: purpose(context.required.oid_values().collect()),

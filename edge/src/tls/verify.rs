@@ -1,5 +1,7 @@
 //! The verifiers that the TLS library calls for the certificate of the other side.
 
+use std::{net::IpAddr, sync::Arc};
+
 use rustls::{
     CertificateError, DigitallySignedStruct, DistinguishedName, SignatureScheme,
     client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
@@ -10,7 +12,7 @@ use rustls::{
 
 use super::{
     identity::{AllowedCertificates, is_valid_for_name},
-    revocation::RevocationLists,
+    revocation::{RevocationLists, RevokedCertificates},
     trust::{TrustedCertificates, verify_handshake},
     x509::{Certificate, Usage},
 };
@@ -77,10 +79,11 @@ impl ClientCertVerifier for ClientVerifier {
     handshake_signatures!(|verifier: &ClientVerifier| verifier.trusted.algorithms());
 }
 
-/// Accepts servers with a trusted certificate that is valid for their name, and that `allowed` accepts.
+/// Accepts servers with a trusted certificate that is valid for their name and not revoked, and that `allowed` accepts.
 #[derive(Debug)]
 pub(super) struct ServerVerifier {
-    pub(super) trusted: TrustedCertificates,
+    pub(super) trusted: Arc<TrustedCertificates>,
+    pub(super) revoked: Arc<RevokedCertificates>,
     pub(super) allowed: AllowedCertificates,
     /// See [`super::ClientOptions::discovery_domain`].
     pub(super) discovery_domain: Option<String>,
@@ -96,6 +99,7 @@ impl ServerCertVerifier for ServerVerifier {
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
         self.trusted.verify(leaf, intermediates, Usage::Server, now)?;
+        intermediates.iter().chain([leaf]).try_for_each(|certificate| self.revoked.check(certificate))?;
         if !self.allowed.allows(leaf) {
             return Err(CertificateError::ApplicationVerificationFailure.into());
         }
@@ -109,7 +113,10 @@ impl ServerCertVerifier for ServerVerifier {
             return Ok(ServerCertVerified::assertion());
         }
         let read = Certificate::read(leaf).ok_or(CertificateError::BadEncoding)?;
-        let hosts = read.hosts().map(|host| host.escape_debug().to_string());
+        let hosts = read.hosts().map(|host| match host.parse::<IpAddr>() {
+            Ok(_) => format!("DNS:{host} (an address must be listed as IP:{host})"),
+            Err(_) => host.escape_debug().to_string(),
+        });
         let presented = hosts.chain(read.addresses().map(|address| address.to_string())).collect();
         let expected = ServerName::try_from(expected).as_ref().unwrap_or(server_name).to_owned();
         Err(CertificateError::NotValidForNameContext { expected, presented }.into())

@@ -96,7 +96,7 @@ pub(crate) enum ClientError {
     #[error("{0} needs TLS, but this member has none of --peer-cert-file, --peer-trusted-ca-file and --peer-auto-tls")]
     NoTls(String),
     /// The connection failed.
-    #[error("{0}")]
+    #[error("{}", with_causes(.0))]
     Connection(BoxError),
     /// There was no response in time.
     #[error("no response within {0:?}")]
@@ -110,6 +110,12 @@ pub(crate) enum ClientError {
     /// The response has unexpected content.
     #[error("{0}")]
     InvalidResponse(String),
+}
+
+/// Describes an error and its causes. hyper's own text is "connection error", also for a refused certificate.
+fn with_causes(error: &BoxError) -> String {
+    let causes = std::iter::successors(error.source(), |cause| cause.source());
+    causes.fold(error.to_string(), |text, cause| format!("{text}: {cause}"))
 }
 
 impl ClientError {

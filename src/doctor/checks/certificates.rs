@@ -50,15 +50,11 @@ fn reported<'f>(facts: &'f Facts, metric: &'f str) -> impl Iterator<Item = (&'f 
 /// Reports the certificate that is the first to be overdue. `now` is Unix time. Returns `None` without TLS.
 pub(super) fn expiry(facts: &Facts, now: i64) -> Option<Finding> {
     if let Some((path, reason)) = &facts.refused_certificate {
-        return Some(warn(
-            "tls",
-            format!("the previous certificate stays in use, and may expire: {reason}"),
-            show(path),
-        ));
+        return Some(warn("tls", format!("the previous content stays in use, and may expire: {reason}"), show(path)));
     }
     if let Some((Endpoint { url, .. }, file, _)) = reported(facts, REFUSED).find(|(.., is_refused)| *is_refused > 0.0) {
         let evidence =
-            format!("{url} cannot use {}; the previous certificate stays in use, and may expire", file.display());
+            format!("{url} cannot use {}; the previous content stays in use, and may expire", file.display());
         return Some(warn("tls", evidence, on_host(host(url), RECENT_WARNINGS)));
     }
     let shown = facts.endpoints.iter().filter_map(|endpoint| {

@@ -39,6 +39,25 @@ async fn a_revoked_intermediate_locks_out_the_clients_that_it_signed() {
 }
 
 #[tokio::test]
+async fn a_restricted_connector_refuses_a_server_from_its_revocation_on() {
+    let ours = Authority::new("ours");
+    ours.write_crl(&[]);
+    let identity = ours.sign("server", &CertificateSpec { serial: 7, ..CertificateSpec::server(&["localhost"]) });
+    let (server, options) =
+        (acceptor(ServerOptions::new(identity)), client(ServerVerification::Authorities(ours.ca()), None));
+    let connector = Connector::restricted(options, AllowedCertificates::Any, Some(ours.crl())).unwrap();
+    handshake(&server, &connector).await.unwrap();
+    // A broken file delays no revocation, and undoes none.
+    fs::write(ours.ca(), "").unwrap();
+    ours.write_crl(&[7]);
+    for _ in 0..2 {
+        let error = handshake(&server, &connector).await.unwrap_err();
+        assert!(error.contains("Revoked"), "{error}");
+        fs::write(ours.crl(), "").unwrap();
+    }
+}
+
+#[tokio::test]
 async fn lists_of_version_1_and_long_lists_are_obeyed() {
     let ours = Authority::new("ours");
     let long = ours.revoke(&(200..10_000).collect::<Vec<_>>());

@@ -215,7 +215,8 @@ async fn servers_are_verified_by_the_rules_of_etcd() {
 async fn a_restricted_connector_refuses_a_trusted_server_with_another_name() {
     let ours = Authority::new("ours");
     let options = client(ServerVerification::Authorities(ours.ca()), None);
-    let connector = Connector::restricted(options, AllowedCertificates::CommonNames(vec!["peer".to_owned()])).unwrap();
+    let connector =
+        Connector::restricted(options, AllowedCertificates::CommonNames(vec!["peer".to_owned()]), None).unwrap();
     for (common_name, is_believed) in [("peer", true), ("web", false)] {
         let identity = ours.sign("s", &CertificateSpec { common_name, ..CertificateSpec::server(&["localhost"]) });
         let found = handshake(&acceptor(ServerOptions::new(identity)), &connector).await;
