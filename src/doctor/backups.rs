@@ -17,6 +17,8 @@ pub(super) struct Backup {
     pub(super) newest: Option<(String, Duration, u64)>,
     /// The name of a newer snapshot that is incomplete, and therefore no backup.
     pub(super) cut_off: Option<String>,
+    /// True if a file was ignored because its time is in the future.
+    pub(super) has_future_file: bool,
     /// Why the directory cannot be read.
     pub(super) unread: Option<String>,
 }
@@ -41,10 +43,18 @@ fn may_be_backup(name: &str) -> bool {
     !(name.starts_with('.') || is_other(name) || is_other(unrotated))
 }
 
-/// Returns true if a file begins with zeros, as one does whose data was lost in a power cut.
-fn is_unwritten(path: &Path) -> bool {
-    let mut start = [0; BACKUP_BYTES_MIN as usize];
-    fs::File::open(path).and_then(|mut file| file.read_exact(&mut start)).is_ok() && start.iter().all(|byte| *byte == 0)
+/// Reads the beginning of a file. Returns `None` if this user may not.
+fn first_bytes(path: &Path) -> Option<[u8; BACKUP_BYTES_MIN as usize]> {
+    let mut start = [0; _];
+    fs::File::open(path).and_then(|mut file| file.read_exact(&mut start)).ok().map(|()| start)
+}
+
+/// Returns true if a file begins with words, as a script or a list of checksums does, and is not encrypted.
+fn is_plain_text(start: &[u8]) -> bool {
+    const ENCRYPTED: [&str; 6] = ["ENCRYPTED", "AGE-ENCRYPTION", "PGP MESSAGE", "PKCS7", "BEGIN CMS", "ENC["];
+    let is_text = start.iter().all(|byte| byte.is_ascii_graphic() || byte.is_ascii_whitespace());
+    let text = String::from_utf8_lossy(start).to_ascii_uppercase();
+    is_text && text.contains(' ') && !ENCRYPTED.iter().any(|mark| text.contains(mark))
 }
 
 /// Returns the time, name and size of each backup in a directory, and `depth` levels below it.
@@ -69,13 +79,18 @@ pub(super) fn newest_backup(dir: &Path) -> Backup {
     let now = SystemTime::now();
     let mut files = backups_in(dir, 1);
     // A file from the far future would stay the newest one, and hide that backups have stopped.
-    files.retain(|(modified, ..)| *modified <= now + CLOCK_ERROR_MAX);
+    let has_future_file = files.extract_if(.., |(modified, ..)| *modified > now + CLOCK_ERROR_MAX).count() > 0;
     files.sort_unstable();
     let unread = fs::read_dir(dir).err().map(|error| error.to_string());
-    let mut backup = Backup { dir: dir.to_owned(), unread, ..Backup::default() };
+    let mut backup = Backup { dir: dir.to_owned(), unread, has_future_file, ..Backup::default() };
     for (modified, name, size) in files.into_iter().rev() {
         let path = dir.join(&name);
-        if !is_cut_off(&path) && !is_unwritten(&path) {
+        let start = first_bytes(&path);
+        if start.is_some_and(|start| is_plain_text(&start)) {
+            continue;
+        }
+        // A file whose data was lost in a power cut begins with zeros.
+        if !is_cut_off(&path) && start != Some([0; _]) {
             backup.newest = Some((name, now.duration_since(modified).unwrap_or_default(), size));
             break;
         }
@@ -116,6 +131,23 @@ mod tests {
     }
 
     #[test]
+    fn a_text_file_does_not_hide_an_old_backup_unless_it_is_an_encrypted_one() {
+        let dir = tempfile::tempdir().unwrap();
+        write_backup(&dir.path().join("old.db"), SystemTime::UNIX_EPOCH);
+        for (first_line, newest) in [
+            ("0123abcd  old.db", "old.db"),
+            ("-----BEGIN CERTIFICATE-----", "old.db"),
+            ("-----BEGIN PGP MESSAGE-----", "new"),
+            ("age-encryption.org/v1\n-> X25519 abc", "new"),
+            ("U2FsdGVkX1", "new"),
+        ] {
+            fs::write(dir.path().join("new"), format!("{first_line}\n{}", "A".repeat(300))).unwrap();
+            let backup = newest_backup(dir.path());
+            assert_eq!((backup.newest.unwrap().0.as_str(), backup.cut_off), (newest, None), "{first_line}");
+        }
+    }
+
+    #[test]
     fn a_rotated_log_is_no_backup() {
         for name in ["job.log.1", "job.log.2.gz", "job.log-20270104", "a.db.sha256", "a.md5"] {
             assert!(!may_be_backup(name), "{name}");
@@ -131,6 +163,7 @@ mod tests {
         for (name, time) in [("old.db", SystemTime::now() - year), ("future.db", SystemTime::now() + year)] {
             write_backup(&dir.path().join(name), time);
         }
+        assert!(newest_backup(dir.path()).has_future_file);
         assert_eq!(newest_backup(dir.path()).newest.unwrap().0, "old.db");
     }
 

@@ -61,6 +61,10 @@ pub struct Space {
     keys: BTreeMap<Vec<u8>, Key>,
     /// Pairs of kind and namespace.
     kinds: Vec<(String, String)>,
+    /// The size of the versions of all keys outside the prefix.
+    other_bytes: u64,
+    /// The number of versions after the last compaction, also of keys outside the prefix.
+    recent: u64,
     /// The size of the database in bytes.
     size: u64,
     /// The bytes in pages that are in use.
@@ -100,6 +104,8 @@ impl Space {
         let mut space = Self {
             keys: BTreeMap::new(),
             kinds: Vec::new(),
+            other_bytes: 0,
+            recent: 0,
             size: db.size(),
             in_use: db.size_in_use(),
             revision: hashkv::last_revision(&txn)?,
@@ -122,7 +128,10 @@ impl Space {
                 wrong = wrong.take().or_else(|| Some(key.escape_ascii().to_string()));
                 return;
             };
+            let (bytes, recent) = ((key.len() + value.len()) as u64, u64::from(main > self.compacted));
+            self.recent += recent;
             if !record.key.starts_with(under) {
+                self.other_bytes += bytes;
                 return;
             }
             let facts = match self.keys.get_mut(&record.key[..]) {
@@ -130,13 +139,13 @@ impl Space {
                 None => self.keys.entry(record.key.to_vec()).or_default(),
             };
             facts.versions += 1;
-            facts.bytes += (key.len() + value.len()) as u64;
+            facts.bytes += bytes;
             if tombstone {
                 (facts.versions_since_deleted, facts.value_bytes_since_deleted) = (0, 0);
             }
             facts.versions_since_deleted += 1;
             facts.value_bytes_since_deleted += record.value.len() as u64;
-            facts.recent += u64::from(main > self.compacted);
+            facts.recent += recent;
             facts.is_live = !tombstone;
             if let Some(kind) = kubernetes::kind(&record.value) {
                 let next = kinds.len();
@@ -189,7 +198,6 @@ impl Space {
     pub fn table(&self, by: GroupBy) -> String {
         let size = |bytes: u64| table::bytes(bytes as f64);
         let rows = self.rows(by);
-        let recent: u64 = rows.iter().map(|row| row.recent).sum();
         let bytes: u64 = rows.iter().map(|row| row.bytes).sum();
         let cells: Vec<Vec<String>> = (rows.iter())
             .map(|row| {
@@ -201,7 +209,7 @@ impl Space {
                     format!("{:.1}", row.versions as f64 / row.objects.max(1) as f64),
                     size(row.bytes),
                     percent(row.bytes, self.in_use),
-                    percent(row.recent, recent),
+                    percent(row.recent, self.recent),
                     row.top_key.clone(),
                 ]
             })
@@ -211,11 +219,13 @@ impl Space {
             GroupBy::Kind | GroupBy::Namespace => "KIND",
         };
         let head = [head, "OBJECTS", "LIVE", "AVG SIZE", "REVISIONS", "SPACE", "%DB", "CHURN", "TOP KEY"];
+        let others =
+            if self.other_bytes > 0 { format!(", other keys {}", size(self.other_bytes)) } else { String::new() };
         table::columns(&head, &cells)
             + &format!(
-                "\nversions {}, pages around them and other buckets {}, free {}: db {}; revision {}, compacted at {}\n",
+                "\nversions {}{others}, pages around them and other buckets {}, free {}: db {}; revision {}, compacted at {}\n",
                 size(bytes),
-                size(self.in_use.saturating_sub(bytes)),
+                size(self.in_use.saturating_sub(bytes + self.other_bytes)),
                 size(self.size - self.in_use),
                 size(self.size),
                 self.revision,
@@ -311,5 +321,9 @@ mod tests {
         assert_eq!((json["revision"].as_i64(), json["compactRevision"].as_i64()), (Some(8), Some(5)));
         let under = Space::read(&db, &path, b"/b/").unwrap();
         assert_eq!(under.auger(), "0 1 /b/z\n");
+        let [whole, part] = [space, under].map(|space| space.table(GroupBy::Prefix { depth: 1 }));
+        let overhead = |table: &str| table.split_once("pages around").unwrap().1.to_owned();
+        assert_eq!(overhead(&part), overhead(&whole));
+        assert!(part.contains("66.7%") && part.contains("other keys 4.0KiB"), "{part}");
     }
 }

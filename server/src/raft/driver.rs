@@ -482,6 +482,10 @@ impl<S: StateMachine, T: Transport> Driver<S, T> {
             // The open rounds were lost with the old leader or term.
             self.reads.abandon_rounds();
         }
+        if now.leader == 0 && before.leader != 0 {
+            // These are etcd's words, which the doctor and rules for logs look for.
+            tracing::info!("lost leader {:x} at term {term}", before.leader);
+        }
         if now.leader != 0 && now.leader != before.leader {
             self.metrics.leader_changes_seen.inc();
         }

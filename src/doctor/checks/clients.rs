@@ -167,25 +167,31 @@ pub(super) fn load(facts: &Facts) -> Finding {
 }
 
 fn load_at(facts: &Facts, endpoint: &Endpoint, top: &serde_json::Value) -> Finding {
-    let rows = top["rows"].as_array().into_iter().flatten();
-    let heaviest = rows.max_by(|a, b| {
-        a["loadBytesPerSecond"].as_f64().unwrap_or(0.0).total_cmp(&b["loadBytesPerSecond"].as_f64().unwrap_or(0.0))
-    });
+    let rows = top["rows"].as_array().map_or(&[][..], Vec::as_slice);
+    let number = |row: &serde_json::Value, key: &str| row[key].as_f64().unwrap_or(0.0);
+    // A client has a row for each prefix and method.
+    let of_client = |row: &serde_json::Value, key: &str| -> f64 {
+        rows.iter().filter(|other| other["client"] == row["client"]).map(|other| number(other, key)).sum()
+    };
+    let weighed = rows.iter().map(|row| (of_client(row, "loadBytesPerSecond"), number(row, "loadBytesPerSecond"), row));
+    let heaviest = weighed.max_by(|a, b| a.0.total_cmp(&b.0).then(a.1.total_cmp(&b.1)));
     let (refused, all) = (top["all"]["refused"].as_u64().unwrap_or(0), top["all"]["requests"].as_u64().unwrap_or(0));
-    let Some(row) = heaviest else { return pass("load", "no requests in the last seconds") };
+    let Some((load, load_of_row, row)) = heaviest else { return pass("load", "no requests in the last seconds") };
     let text = |key: &str| row[key].as_str().unwrap_or_default();
-    let share = row["bytes"].as_f64().unwrap_or(0.0) / top["all"]["bytes"].as_f64().unwrap_or(1.0).max(1.0) * 100.0;
+    let more = if load > load_of_row { " and more" } else { "" };
+    let share = of_client(row, "bytes") / number(&top["all"], "bytes").max(1.0) * 100.0;
     let evidence = format!(
-        "the heaviest client is {} with {}{}: {}/s, {share:.0} % of all load; {refused} of {all} requests refused",
+        "the heaviest client is {} with {}{}{more}: {}/s, {share:.0} % of all load; {refused} of {all} requests \
+         refused",
         text("client"),
         text("rpc"),
         if text("prefix").is_empty() { String::new() } else { format!(" of {}", text("prefix")) },
-        bytes(row["loadBytesPerSecond"].as_f64().unwrap_or(0.0)),
+        bytes(load),
     );
     if refused * 20 > all {
         return warn("load", evidence, facts.access.observe("top --once", "top", &endpoint.url));
     }
-    if row["loadBytesPerSecond"].as_f64().unwrap_or(0.0) > 50e6 && share > 50.0 {
+    if load > 50e6 && share > 50.0 {
         let tap = format!("tap --client {}", shell(text("client")));
         return warn("load", evidence, facts.access.observe(&tap, "top", &endpoint.url));
     }

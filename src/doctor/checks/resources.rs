@@ -324,7 +324,8 @@ pub(super) fn backups(facts: &Facts) -> Finding {
             let evidence = match (cut_off, &backup.unread) {
                 (Some(cut_off), _) => format!("{cut_off}, and {dir} contains no other backup"),
                 (None, Some(why)) => format!("cannot read {dir}: {why}"),
-                (None, None) => format!("{dir} contains no backup that is dated in the past"),
+                (None, None) if backup.has_future_file => format!("{dir} contains no backup that is dated in the past"),
+                (None, None) => format!("{dir} contains no backup, nor does a folder directly below it"),
             };
             return fail("backups", evidence, save(&dir));
         };
@@ -337,15 +338,19 @@ pub(super) fn backups(facts: &Facts) -> Finding {
     // Processes with --backups report the time of the newest file.
     let reported = facts.endpoints.iter().filter_map(|endpoint| {
         let (labels, written) = endpoint.page.as_ref()?.samples(NEWEST_BACKUP).next()?;
-        Some((labels.get("dir"), written))
+        Some((labels.get("dir"), written, &endpoint.url))
     });
     match reported.max_by(|a, b| a.1.total_cmp(&b.1)) {
         None => skip("backups", "no --backups directory was given", save(".")),
-        Some((dir, written)) if written <= 0.0 => fail("backups", format!("{dir} contains no backup"), save(&dir)),
-        Some((dir, written)) => {
+        Some((dir, written, url)) if written <= 0.0 => fail(
+            "backups",
+            format!("{url} finds no backup in {dir}, or cannot read it; save one on that machine"),
+            save(&dir),
+        ),
+        Some((dir, written, url)) => {
             let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
             let age = now.saturating_sub(Duration::try_from_secs_f64(written).unwrap_or_default());
-            judged(&dir, age, format!("the newest in {dir} is {} old", format_duration(age)))
+            judged(&dir, age, format!("the newest in {dir} at {url} is {} old", format_duration(age)))
         }
     }
 }

@@ -129,6 +129,11 @@ fn caveats(report: &Report) -> Vec<String> {
     if report.targets.iter().all(|target| target.rounds.len() == 1) {
         caveats.push("Each target ran once, so chance may explain small differences.".to_owned());
     }
+    let mut ratios =
+        (1..report.targets.len()).filter_map(|target| report.latency_ratio(target, &report.targets[0].main, 99.0));
+    if ratios.any(|ratio| ratio.min < 1.0 && ratio.max > 1.0) {
+        caveats.push("The rounds disagree on which target is faster, so the difference may be chance.".to_owned());
+    }
     caveats
 }
 
@@ -149,6 +154,15 @@ mod tests {
         assert_eq!(sentence(&report), "99 % of writes finish within 9.9 ms.");
         report.targets.clear();
         assert_eq!(sentence(&report), "Nothing was measured.");
+    }
+
+    #[test]
+    fn rounds_with_different_winners_are_a_caveat() {
+        let mut report = report();
+        assert!(!caveats(&report).concat().contains("disagree"));
+        let [first, second] = &mut report.targets[..] else { panic!("two targets") };
+        std::mem::swap(&mut first.rounds[0], &mut second.rounds[0]);
+        assert!(caveats(&report).concat().contains("disagree"));
     }
 
     #[test]

@@ -77,6 +77,17 @@ fn the_full_quota_of_a_member_is_no_problem_while_an_etcd_leads() {
 }
 
 #[test]
+fn the_heaviest_client_is_found_although_it_spreads_its_load() {
+    let row = |client, prefix, load: f64| json!({"client": client, "prefix": prefix, "rpc": "Put", "bytes": load, "loadBytesPerSecond": load});
+    let rows = [row("web", "/w/", 40e6), row("batch", "/a/", 29e6), row("batch", "/b/", 31e6)];
+    let mut facts = healthy_cluster();
+    facts.endpoints[0].top = Some(json!({"rows": rows, "all": {"bytes": 100e6}}));
+    let Finding { verdict, evidence, .. } = load(&facts);
+    assert_eq!(verdict, CheckStatus::Warn);
+    assert!(evidence.contains("is batch with Put of /b/ and more") && evidence.contains("60 %"), "{evidence}");
+}
+
+#[test]
 fn a_client_that_is_refused_or_heavy_is_named() {
     let top = |refused: u64, load: f64| {
         json!({"rows": [{"client": "CN=batch", "prefix": "/registry/jobs/", "rpc": "Range", "bytes": 900,
