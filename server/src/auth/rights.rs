@@ -172,6 +172,10 @@ impl<'s> Rights<'s> {
 
     /// Checks that the caller may read each of these keys.
     pub fn read_each(&self, keys: &[Bytes]) -> Result<(), Error> {
+        // As in etcd, root's JWT may be from before the last change of users or roles.
+        if self.admin().is_ok() {
+            return Ok(());
+        }
         self.check_granted(|granted| {
             // The keys from a leader of etcd are in any order.
             let mut sorted: Vec<&[u8]> = keys.iter().map(|key| &key[..]).collect();

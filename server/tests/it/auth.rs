@@ -335,6 +335,23 @@ async fn no_password_is_hashed_for_a_caller_that_apply_would_refuse() {
 }
 
 #[tokio::test]
+async fn only_root_lists_the_keys_of_a_lease_with_an_outdated_jwt() {
+    let keys = tempfile::tempdir().unwrap();
+    let node = Node::with(|config| config.auth_token = TokenKind::Jwt(jwt_options(keys.path()))).await;
+    node.grant(crate::support::grant(1, 600)).await.unwrap();
+    node.put(leased("a", 1)).await.unwrap();
+    set_up_auth(&node).await;
+    let (root, alice) = (log_in(&node, "root").await, log_in(&node, "alice").await);
+    node.call_with::<AuthUserAddResponse>(ADD_USER, root.clone(), &user("new", "new")).await.unwrap();
+    let (path, query) = ("/etcdserverpb.Lease/LeaseTimeToLive", LeaseTimeToLiveRequest { id: 1, keys: true });
+    assert_eq!(node.call_with::<LeaseTimeToLiveResponse>(path, root, &query).await.unwrap().keys, ["a"]);
+    assert_eq!(
+        refusal(node.call_with::<LeaseTimeToLiveResponse>(path, alice, &query).await),
+        error(Error::AuthOldRevision)
+    );
+}
+
+#[tokio::test]
 async fn passwords_and_jwts_do_not_appear_in_the_wal() {
     let keys = tempfile::tempdir().unwrap();
     for kind in [TokenKind::Simple(Duration::from_secs(300)), TokenKind::Jwt(jwt_options(keys.path()))] {
