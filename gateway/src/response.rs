@@ -4,6 +4,7 @@
 
 pub(crate) mod counter;
 pub(crate) mod header;
+pub(crate) mod interruption;
 pub(crate) mod message_filter;
 pub(crate) mod watch_scanner;
 

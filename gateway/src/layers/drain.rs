@@ -4,23 +4,18 @@
 //! their clients connect elsewhere. Other calls still pass, also snapshots and streamed lists: the listener tells
 //! clients to leave (GOAWAY), and they have sent these calls before they knew.
 
-use std::{
-    pin::Pin,
-    task::{Context, Poll},
-    time::Duration,
-};
+use std::time::Duration;
 
-use bytes::Bytes;
-use forebay_edge::{Body, BoxError, Response};
+use forebay_edge::Response;
+use forebay_proto::methods::Shape;
 use futures::{FutureExt as _, future::BoxFuture};
-use http_body::{Frame, SizeHint};
 use tokio::{sync::watch, time};
 
 use crate::{
     metrics::Metrics,
     request::call::{Call, CallFailure, Handler},
+    response::interruption::interrupt,
 };
-use forebay_proto::methods::Shape;
 
 /// How often the shutdown checks whether calls are still open.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -103,33 +98,6 @@ impl<S: Handler> Handler for DrainLayer<S> {
             response = self.inner.handle(call) => response?,
             () = &mut stop => return Err(CallFailure::Stopped),
         };
-        Ok(response.map(|inner| Body::new(StoppedBody { inner, stop })).into())
-    }
-}
-
-/// Response body of a stream. It ends when the shutdown starts.
-struct StoppedBody {
-    inner: Body,
-    stop: BoxFuture<'static, ()>,
-}
-
-impl http_body::Body for StoppedBody {
-    type Data = Bytes;
-    type Error = BoxError;
-
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
-        // Check this first. Otherwise, a busy stream might never end.
-        if self.stop.as_mut().poll(cx).is_ready() {
-            return Poll::Ready(Some(Err(CallFailure::Stopped.into())));
-        }
-        Pin::new(&mut self.inner).poll_frame(cx)
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.inner.is_end_stream()
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        self.inner.size_hint()
+        Ok(interrupt(response, stop.map(|()| CallFailure::Stopped).boxed()))
     }
 }

@@ -6,6 +6,7 @@ use forebay_edge::{Response, grpc};
 use forebay_policies::Rpc;
 use futures::FutureExt as _;
 use http::HeaderMap;
+use tonic::Status;
 
 use super::{
     compactions,
@@ -14,7 +15,11 @@ use super::{
     start::ActiveMirror,
     watches,
 };
-use crate::request::call::{Call, CallFailure, Handler, SkippableLayer};
+use crate::{
+    own_calls::identity::CallerIdentity,
+    request::call::{Call, CallFailure, Handler, SkippableLayer},
+    response::interruption::interrupt,
+};
 
 /// How long a new watch stream waits while the mirror is being filled. When a gateway starts, all clients connect at
 /// once.
@@ -55,6 +60,10 @@ impl<S: Handler> Handler for MirrorLayer<S> {
             },
             Rpc::Watch => match active.watch(call).boxed().await? {
                 Ok(response) => return Ok(response.into()),
+                Err(call) if active.awaits_recheck(call.request.headers()) => {
+                    let served = active.state.next_serving().map(|()| Status::unavailable(watches::CHECK_AGAIN).into());
+                    return Ok(interrupt(self.inner.handle(call).boxed().await?, served.boxed()));
+                }
                 Err(call) => call,
             },
             Rpc::LeaseKeepAlive if !has_unusual_metadata(call.request.headers()) => {
@@ -93,6 +102,12 @@ impl ActiveMirror {
     /// Returns whether the upstream may lack the call's method.
     fn may_be_unsupported(&self, call: &Call) -> bool {
         call.method.rpc == Rpc::RangeStream && !self.state.caller.upstream().can_stream_ranges()
+    }
+
+    /// Returns whether a watch stream that is passed on must come back once there is a mirror. etcd would not end it
+    /// when its user loses a permission.
+    fn awaits_recheck(&self, metadata: &HeaderMap) -> bool {
+        self.state.rechecks_watches && !has_unusual_metadata(metadata) && !CallerIdentity::of(metadata).is_anonymous()
     }
 
     /// Serves a watch stream. Returns the call if there is no mirror for it.

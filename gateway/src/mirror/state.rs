@@ -203,12 +203,18 @@ impl MirrorState {
 
     /// Waits until the mirror is filled, for at most `at_most`. Returns early if there will be no mirror.
     ///
-    /// The wait is worth it for a stream: once passed on, it stays with the upstream until it ends.
+    /// The wait is worth it for a stream: once passed on, it cannot move to the mirror without ending.
     pub(super) async fn wait_until_serving(&self, at_most: Duration) -> Option<Arc<ServingMirror>> {
         let mut availability = self.availability.subscribe();
         let decided = availability.wait_for(|availability| *availability != Availability::Filling);
         let _ = tokio::time::timeout(at_most, decided).await;
         self.serving()
+    }
+
+    /// Resolves once a mirror serves requests, or the gateway is gone.
+    pub(super) fn next_serving(&self) -> impl Future<Output = ()> + Send + use<> {
+        let mut availability = self.availability.subscribe();
+        async move { drop(availability.wait_for(|availability| *availability == Availability::Serving).await) }
     }
 
     /// Reports a rollback of the upstream. The mirror stops serving at once.

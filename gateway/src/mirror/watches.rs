@@ -52,7 +52,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(200);
 /// How long the first watcher of a stream waits for an upstream that does not answer. Then the stream ends, so that the
 /// client can try another gateway. Later watchers wait on, because the end would also interrupt the others.
 const FIRST_WATCHER_WAIT_MAX: Duration = Duration::from_secs(10);
-const CHECK_AGAIN: &str = "etcdserver: watch permissions must be checked again";
+pub(super) const CHECK_AGAIN: &str = "etcdserver: watch permissions must be checked again";
 
 /// Serves a watch stream until the mirror, the permissions or a required leader are lost.
 pub(super) fn serve(mirror: &ActiveMirror, serving: Arc<ServingMirror>, request: Request) -> Response {

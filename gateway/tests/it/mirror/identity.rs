@@ -97,6 +97,24 @@ async fn b33_a_revocation_also_ends_a_watcher_that_has_a_private_watch() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn b33_a_stream_that_began_without_a_mirror_ends_when_there_is_one_unless_nothing_is_rechecked() {
+    for rechecks_watches in [true, false] {
+        let setup = with_auth_and(MirrorConfig { rechecks_watches, ..MirrorConfig::default() }).await;
+        setup.etcd.enable_auth(&[("gateway", &[]), ("alice", &[key("a")])]);
+        setup.etcd.break_streams();
+        setup.until("the mirror is gone", || setup.metric("forebay_mirror_serving", "") == 0.0).await;
+        let mut alice = setup.watch(Some("alice")).await;
+        assert!(!alice.create(pb::WatchCreateRequest { key: "a".into(), ..Default::default() }).await.canceled);
+        setup.etcd.put("a", "allowed");
+        assert_eq!((alice.events(1).await, setup.served("absent")), (vec!["4 a allowed".to_owned()], 1.0));
+        setup.etcd.enable_auth(&[("gateway", &[KeyRange::all()]), ("alice", &[])]);
+        setup.serving().await;
+        setup.etcd.put("a", "secret");
+        assert_eq!(alice.try_next().await.err().map(|(code, _)| code), rechecks_watches.then_some(14));
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn b33_without_rechecks_a_revocation_applies_only_to_new_reads_and_watchers() {
     let setup = with_auth_and(MirrorConfig { rechecks_watches: false, ..MirrorConfig::default() }).await;
     let watch = || pb::WatchCreateRequest { key: "a".into(), ..Default::default() };
