@@ -384,22 +384,25 @@ impl MirrorFeed {
     async fn resume(&mut self, present: i64) -> Result<bool, FeedError> {
         let (Some(cluster_id), Some(mirror)) = (self.saved_cluster, &self.mirror) else { return Ok(false) };
         let (state, reader) = (&self.state, mirror.reader());
-        let continues = cluster_id == state.rollback_detector.position().cluster_id
-            && reader.revision() <= present
-            && match resume::compare_history(&state.caller, &mut self.gateway_user, &reader)
-                .await
-                .map_err(FeedError::from)
+        let compared = if cluster_id == state.rollback_detector.position().cluster_id && reader.revision() <= present {
+            match resume::compare_history(&state.caller, &mut self.gateway_user, &reader).await.map_err(FeedError::from)
             {
-                Err(FeedError::Compacted) => false,
-                compared => compared? == audit::AuditResult::Same,
-            };
+                Err(FeedError::Compacted) => audit::AuditResult::Skipped,
+                compared => compared?,
+            }
+        } else {
+            audit::AuditResult::Different
+        };
+        let continues = compared == audit::AuditResult::Same;
         self.saved_cluster = None;
         if continues {
             state.metrics.resumes.inc();
             tracing::info!(revision = reader.revision(), "the mirror resumes from its file");
         } else {
             tracing::info!(revision = reader.revision(), "the upstream no longer has the state in the mirror's file");
-            state.rollback_detector.record_lost(reader.revision());
+            // Clients have seen later revisions than the file has: the last ones, and those through other gateways.
+            let is_restored = compared == audit::AuditResult::Different;
+            state.rollback_detector.record_lost(if is_restored { i64::MAX } else { reader.revision() });
             self.drop_mirror().await;
         }
         Ok(continues)

@@ -1,5 +1,7 @@
 //! Warnings about flag values that are accepted, but do not have the effect that they state.
 
+use std::path::Path;
+
 use super::settings::{GatewaySettings, STREAMS_MAX};
 use crate::{
     flags::{Notice, go::Duration},
@@ -34,6 +36,11 @@ pub(super) fn notices(s: &GatewaySettings) -> Vec<Notice> {
             "mirror-prefix",
             s.mirror_prefix.iter().any(|prefix| !prefix.starts_with(&s.namespace) && !s.namespace.starts_with(prefix)),
             "prefixes outside --namespace are ignored; begin each with the namespace",
+        ),
+        (
+            "mirror",
+            s.mirror != "on" && !s.tls.data_dir.is_empty() && Path::new(&s.tls.data_dir).join("mirror/db").exists(),
+            "mirror/db in --data-dir still has the values of an earlier run, including secrets; delete it",
         ),
     ];
     let failed = checks.into_iter().filter(|(_, is_ineffective, _)| *is_ineffective);

@@ -2,7 +2,8 @@
 //!
 //! Meanwhile, the upstream may have been restored from a backup, and then written beyond the mirror's revision. Its
 //! cluster ID and revision do not show that. So the upstream is read at the mirror's revision. If the two histories
-//! have parted, they differ in the last writes before it.
+//! have parted, they differ in the last writes before it. A mirror of prefixes may have none of those, because they were
+//! to other keys. Then only the upstream has later writes in the prefixes, and is asked for them.
 
 use std::{
     cmp::Reverse,
@@ -25,6 +26,11 @@ use crate::own_calls::{caller::UpstreamCaller, credentials::GatewayUser};
 
 /// The number of keys that are compared: this many that were written last, and as many from all over the keyspace.
 const SAMPLE_KEYS: usize = 32;
+/// The search for later writes makes etcd read every value. So it asks for pages of this many keys or bytes, and leaves
+/// all but the first pages to the audit.
+const SEARCH_KEYS: usize = 5_000;
+const SEARCH_BYTES: u64 = 4 << 20;
+const SEARCH_PAGES: usize = 25;
 /// The pause after a read that the upstream has refused for a limit, and how often one read may be refused.
 const REFUSAL_PAUSE: Duration = Duration::from_millis(250);
 const REFUSALS_MAX: u32 = 20;
@@ -37,24 +43,58 @@ pub(super) async fn compare_history(
     reader: &MirrorReader,
 ) -> Result<AuditResult, Status> {
     // Sampling visits every key, so it waits until the upstream has answered.
-    match compare(caller, user, reader, reader.ranges().iter().collect()).await? {
-        AuditResult::Same => {
-            compare(caller, user, reader, sample(reader).into_iter().map(KeyRange::Key).collect()).await
-        }
-        other => Ok(other),
+    let mut result = compare(caller, user, reader, reader.ranges().iter().collect(), 0).await?;
+    if result == AuditResult::Same {
+        result = compare(caller, user, reader, sample(reader).into_iter().map(KeyRange::Key).collect(), 0).await?;
     }
+    if result == AuditResult::Same
+        && let Some((pages, newest)) = search_for_later_writes(reader)
+    {
+        result = compare(caller, user, reader, pages, newest + 1).await?;
+    }
+    Ok(result)
 }
 
-/// Compares the count and the first key of each range.
+/// Returns the pages to search, and the revision of the mirror's newest key. Returns `None` if the sample is enough.
+fn search_for_later_writes(reader: &MirrorReader) -> Option<(Vec<KeyRange>, i64)> {
+    if reader.ranges().is_all() {
+        return None;
+    }
+    let scanned = reader.evaluate(0, |snapshot| {
+        let (mut pages, mut newest) = (Vec::new(), 0);
+        for range in reader.ranges().iter() {
+            let ((mut start, end), mut keys, mut bytes) = (range.key_and_range_end(), 0, 0);
+            snapshot.scan(&range, snapshot.revision(), &mut |version| {
+                if keys >= SEARCH_KEYS || bytes >= SEARCH_BYTES {
+                    let next = Bytes::copy_from_slice(version.key());
+                    pages.push(KeyRange::Range(std::mem::replace(&mut start, next.clone()), next));
+                    (keys, bytes) = (0, 0);
+                }
+                (keys, bytes, newest) = (keys + 1, bytes + version.size(), newest.max(version.mod_revision()));
+                ControlFlow::Continue(())
+            });
+            pages.push(KeyRange::new(start, end));
+        }
+        Ok((pages, newest))
+    });
+    let (mut pages, newest) = scanned.expect("the current revision can be read");
+    pages.truncate(SEARCH_PAGES);
+    // Without keys, the counts have decided.
+    (0 < newest && newest < reader.revision()).then_some((pages, newest))
+}
+
+/// Compares the count of each range, and its first key from `min_mod_revision` on.
 async fn compare(
     caller: &UpstreamCaller,
     user: &mut GatewayUser,
     reader: &MirrorReader,
     ranges: Vec<KeyRange>,
+    min_mod_revision: i64,
 ) -> Result<AuditResult, Status> {
     for range in ranges {
         let (key, range_end) = range.key_and_range_end();
-        let request = RangeRequest { key, range_end, limit: 1, revision: reader.revision(), ..Default::default() };
+        let revision = reader.revision();
+        let request = RangeRequest { key, range_end, limit: 1, revision, min_mod_revision, ..Default::default() };
         let (mut logins, mut refusals) = (0, 0);
         loop {
             match audit::compare(caller, user.identity(), reader, &request).await {

@@ -143,9 +143,14 @@ async fn b40_a_restarted_gateway_ends_watchers_at_a_revision_that_only_its_file_
     let etcd = stop(setup, dir.path()).await;
     etcd.restore(header.cluster_id);
     let setup = start(&etcd, dir.path()).await;
-    let mut stream = setup.watch(None).await;
-    stream.create(all_from(header.revision + 1)).await;
-    assert_eq!(stream.next().await.compact_revision, 1);
+    // The file may lack the last revisions that clients have seen.
+    for later in [1, 10] {
+        let mut stream = setup.watch(None).await;
+        stream.create(all_from(header.revision + later)).await;
+        assert_eq!(stream.next().await.compact_revision, 1);
+    }
+    let revision = etcd.put("k", "restored");
+    assert!(!setup.watch(None).await.create(all_from(revision + 1)).await.canceled);
 }
 
 #[tokio::test]

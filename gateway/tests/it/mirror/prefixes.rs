@@ -35,6 +35,58 @@ async fn a_confined_mirror_has_all_keys_only_if_etcd_is_too_old_for_less() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn b40_a_mirror_of_prefixes_notices_a_restore_that_lost_only_writes_to_other_keys() {
+    for is_restored in [false, true] {
+        let etcd = FakeEtcd::new();
+        let fill = || etcd.put_all((0..12_000).map(|number| format!("own/{number:05}")), "old");
+        fill();
+        etcd.put("other", "lost");
+        let mirror = MirrorConfig {
+            prefixes: vec!["own/".into()],
+            is_confined: true,
+            past_revisions: 0,
+            ..MirrorConfig::default()
+        };
+        let setup = Setup::over(etcd.clone(), mirror).await;
+        let cluster_id = setup.get("own/10001").await.header.unwrap().cluster_id;
+        etcd.set_down(true);
+        sleep(Duration::from_secs(5)).await;
+        if is_restored {
+            etcd.restore(cluster_id);
+            fill();
+            etcd.put("own/10001", "new");
+        }
+        etcd.put("other", "later");
+        etcd.set_down(false);
+        for _ in 0..10 {
+            assert_eq!(value(&setup.get("own/10001").await), if is_restored { "new" } else { "old" });
+            sleep(Duration::from_millis(500)).await;
+        }
+        assert_eq!(setup.metric("forebay_mirror_rebuilds_total", ""), f64::from(is_restored));
+        assert!(setup.served("hit") > 1.0);
+    }
+}
+
+#[tokio::test]
+async fn the_search_for_later_writes_finds_none_in_an_etcd_that_was_not_restored() {
+    for release in ["3.5.33", "3.6.14", "3.7"] {
+        let Some(etcd) = Etcd::start(release).await else { continue };
+        let dir = tempfile::tempdir().unwrap();
+        let start = async || {
+            let (prefixes, dir) = (vec!["own/".into()], Some(dir.path().into()));
+            in_front_of(&etcd, MirrorConfig { prefixes, is_confined: true, dir, ..MirrorConfig::default() }).await
+        };
+        let first = start().await;
+        for key in ["own/a", "own/b", "other"] {
+            first.put(key, "v").await;
+        }
+        first.get("own/a").await;
+        super::file::stop(first, dir.path()).await;
+        assert_eq!(start().await.metric("forebay_mirror_resumes_total", ""), 1.0, "etcd {release}");
+    }
+}
+
 #[tokio::test]
 async fn a_confined_mirror_takes_all_keys_when_an_upgrade_of_etcd_is_rolled_back() {
     let Some(mut etcd) = Etcd::start("3.5.33").await else { return };
