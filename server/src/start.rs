@@ -3,6 +3,7 @@
 pub(crate) mod error;
 mod restored_db;
 mod revision_bump;
+mod unused_db;
 
 use std::{
     collections::BTreeSet,
@@ -120,7 +121,7 @@ async fn start_from_files(
     let memory = Arc::new(MemoryLimit::new(config.memory_limit));
     let (task_config, task_memory) = (config.clone(), memory.clone());
     let task_disk = disk.clone();
-    let (dir, db, state, log) = blocking(move || open_files(&task_config, &task_memory, task_disk)).await?;
+    let (mut dir, mut db, mut state, log) = blocking(move || open_files(&task_config, &task_memory, task_disk)).await?;
     let timeouts = Timeouts { read: config.peer_read_timeout, write: config.peer_write_timeout };
     let client = PeerClient::new(peer_ports.connector, timeouts, config.local_address());
     let is_restart = log.is_some();
@@ -140,6 +141,17 @@ async fn start_from_files(
             Some(if config.force_new_cluster { plan.avoiding(&state.membership.removed) } else { plan })
         }
     };
+    if plan.as_ref().is_some_and(|plan| !plan.others.is_empty()) && state.applied.index > 0 && !config.force_new_cluster
+    {
+        let (config, memory, disk) = (config.clone(), memory.clone(), disk.clone());
+        (dir, db, state, _) = blocking(move || {
+            let path = config.snap_path();
+            unused_db::set_aside(&*disk, &path).map_err(|source| StartError::Directory { path, source })?;
+            drop((state, db, dir));
+            open_files(&config, &memory, disk)
+        })
+        .await?;
+    }
     let (bootstrap, others) = plan.map(|plan| (plan.bootstrap, plan.others)).unzip();
     if config.force_new_cluster && lacks_data_of_others(&state, log.as_ref(), bootstrap.as_ref()) {
         return Err(StartError::NothingToForce(config.data_dir));

@@ -110,7 +110,7 @@ pub(crate) struct BootstrapPlan {
 }
 
 impl BootstrapPlan {
-    /// Returns true if the member may continue from this db file, although it has no log.
+    /// Returns true if the member may start beside this db file, although it has no log.
     pub(crate) fn can_use_db(&self, state: &StoredState) -> bool {
         let stored = &state.membership.members;
         let is_stored = |id: u64| stored.iter().any(|member| member.id == id);
@@ -122,7 +122,7 @@ impl BootstrapPlan {
             // As with etcd up to 3.5, a new cluster can start from a copy of a backup. The log replaces its members.
             return stored.is_empty() || history::may_have_stale_members(state);
         }
-        // A new member can use the file of its predecessor, but not that of another cluster.
+        // A new member sets the file of its predecessor aside. That of another cluster shows a wrong directory.
         stored.is_empty() || self.others.iter().any(|member| is_stored(member.id))
     }
 

@@ -141,10 +141,11 @@ impl OpenedLog {
     /// The entries of the log, and the snapshot before them. `None` if the file of that snapshot is missing. Entries
     /// may have lost their data to the [`EntryDataLimit`].
     pub(crate) fn entries(&self) -> Result<Option<WrittenLog<'_>>, RaftError> {
-        let index = self.snapshot_index();
+        // A file of an earlier cluster in this directory may have the same index.
+        let (index, term) = (self.snapshot_index(), self.recovered.snapshot.term());
         let base = match index {
             0 => None,
-            _ => match self.snapshots.newest(|metadata| metadata.index() == index)? {
+            _ => match self.snapshots.newest(|metadata| (metadata.index(), metadata.term()) == (index, term))? {
                 None => return Ok(None),
                 base => base,
             },

@@ -474,6 +474,35 @@ async fn a_member_that_joins_a_cluster_forced_from_a_restored_db_file_gets_its_k
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_member_that_joins_does_not_continue_a_db_file_of_the_lost_history() {
+    let mut cluster = Cluster::start(2, |_| {}).await;
+    cluster.nodes[0].put(put("shared", "1")).await.unwrap();
+    cluster.agree().await;
+    let early = new_dir();
+    let mut survivor = cluster.nodes.remove(0).stopped().await;
+    copy_dir(&survivor.config.data_dir, early.path());
+    cluster.nodes.insert(0, survivor.start().await);
+    cluster.nodes[0].put(put("lost", "1")).await.unwrap();
+    cluster.agree().await;
+    survivor = cluster.nodes.remove(0).stopped().await;
+    let lost = cluster.nodes.remove(0).stopped().await;
+    (survivor.config.data_dir, survivor.config.force_new_cluster) = (early.path().into(), true);
+    cluster.nodes.push(survivor.start().await);
+    for number in 0..20 {
+        cluster.nodes[0].put(put("new", &number.to_string())).await.unwrap();
+    }
+    std::fs::remove_dir_all(lost.config.wal_path()).unwrap();
+    let in_old_dir = |config: &mut Config| {
+        config.initial_cluster.remove(1);
+        config.data_dir.clone_from(&lost.config.data_dir);
+    };
+    let joined = cluster.join(&HeaderMap::new(), in_old_dir).await;
+    assert_eq!(joined.range(get("lost")).await.unwrap().count, 0);
+    assert_eq!(cluster.agree().await, 22);
+    assert!(lost.config.snap_path().join("db.unused").exists());
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_member_that_joins_a_forced_cluster_gets_its_bumped_revision() {
     let mut cluster = Cluster::start(2, |_| {}).await;
     cluster.nodes[0].put(put("a", "1")).await.unwrap();

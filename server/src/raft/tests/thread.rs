@@ -484,6 +484,20 @@ fn a_snapshot_waits_for_the_db_and_then_releases_the_log() {
 }
 
 #[test]
+fn a_snapshot_file_of_another_term_is_not_taken_for_the_beginning_of_the_log() {
+    let (disk, conf_state) = (disk(), Some(ConfState { voters: vec![7], ..ConfState::default() }));
+    let foreign =
+        forebay_proto::raftpb::SnapshotMetadata { conf_state: conf_state.clone(), index: Some(5), term: Some(6) };
+    let foreign = Snapshot { data: Some(Bytes::from_static(b"{}")), metadata: Some(foreign) };
+    forebay_storage::snap::Snapshots::open(&locked(&disk)).unwrap().save(&foreign).unwrap();
+    let bootstrap = Bootstrap { member_id: 7, cluster_id: 9, members: vec![member(7)] };
+    let mut log = OpenedLog::open(config(), &locked(&disk), Some(&bootstrap), None).unwrap();
+    log.begin_at_db(&AppliedPosition { index: 5, conf_state }, 2, &Membership::default()).unwrap();
+    let (base, _) = log.entries().unwrap().unwrap();
+    assert_eq!(base.unwrap().metadata.unwrap().term(), 2);
+}
+
+#[test]
 fn the_only_snapshot_file_stays_until_the_log_has_a_record_of_the_next_one() {
     let config = RaftConfig { snapshot_count: 1, snapshots_max: 1, ..config() };
     for call in 0..12 {
