@@ -38,7 +38,7 @@ use crate::{
         config::MirrorConfig,
         fragments::fragments,
         reads::quorum_read_request::ReadCheck,
-        state::{MirrorState, ServingMirror},
+        state::{MirrorState, STALENESS_MAX, ServingMirror},
         upstream_watch::{OPEN_MAX, UNFRAGMENTED_MAX, begins_at, compacted_revision, open, request_progress, watcher},
     },
     monotonic_reads::rollback_detector::Rollback,
@@ -154,7 +154,9 @@ pub(super) async fn follow(
     loop {
         let from = tail.mirror.revision();
         let ended = tail.stream().await;
-        let was_following = state.is_following();
+        // This process may have been paused during an outage.
+        let was_absent = state.quorum_reads.last_round().is_some_and(|began| began.elapsed() > STALENESS_MAX);
+        let was_following = state.is_following() && (!was_absent || matches!(ended, StreamEnd::Reopen(STALLED)));
         state.set_following(false);
         refusals = if matches!(ended, StreamEnd::Refused(..)) { refusals + 1 } else { 0 };
         let reason = match ended {

@@ -226,6 +226,17 @@ async fn b40_after_an_outage_the_mirror_continues_only_with_the_same_history() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn b40_a_gateway_that_was_paused_during_a_restore_notices_it() {
+    let setup = Setup::new().await;
+    sleep(Duration::from_secs(1)).await;
+    setup.etcd.falsify("k", "restored");
+    setup.etcd.put("other", "1");
+    setup.etcd.break_streams();
+    tokio::time::advance(Duration::from_secs(3)).await;
+    assert_eq!(value(&setup.get("k").await), "restored");
+}
+
+#[tokio::test(start_paused = true)]
 async fn b40_a_restore_that_is_compacted_at_the_mirrors_next_revision_is_noticed() {
     let etcd = FakeEtcd::new();
     etcd.put("k", "lost");
