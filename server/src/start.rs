@@ -141,12 +141,12 @@ async fn start_from_files(
             Some(if config.force_new_cluster { plan.avoiding(&state.membership.removed) } else { plan })
         }
     };
-    if plan.as_ref().is_some_and(|plan| !plan.others.is_empty()) && state.applied.index > 0 && !config.force_new_cluster
-    {
+    let joining_id = plan.as_ref().filter(|plan| !plan.others.is_empty()).map(|plan| plan.bootstrap.member_id);
+    if let Some(id) = joining_id.filter(|_| state.applied.index > 0 && !config.force_new_cluster) {
         let (config, memory, disk) = (config.clone(), memory.clone(), disk.clone());
         (dir, db, state, _) = blocking(move || {
             let path = config.snap_path();
-            unused_db::set_aside(&*disk, &path).map_err(|source| StartError::Directory { path, source })?;
+            unused_db::set_aside(&*disk, &path, id).map_err(|source| StartError::Directory { path, source })?;
             drop((state, db, dir));
             open_files(&config, &memory, disk)
         })
@@ -157,7 +157,7 @@ async fn start_from_files(
         return Err(StartError::NothingToForce(config.data_dir));
     }
     let (task_config, task_memory) = (config.clone(), memory.clone());
-    let (log, db, state, version_changed_at, has_v2_keys) = blocking(move || {
+    let (log, db, state, snapshot_needed_at, has_v2_keys) = blocking(move || {
         let mut log = match log {
             Some(log) => log,
             None => raft::OpenedLog::open(raft_config(&task_config, &task_memory), &dir, bootstrap.as_ref(), None)?,
@@ -191,8 +191,10 @@ async fn start_from_files(
         if has_v2_keys {
             log.postpone_snapshot(state.applied.index);
         }
-        let version_changed_at = if has_other_version && !has_v2_keys { state.applied.index } else { 0 };
-        Ok((log, db, state, version_changed_at, has_v2_keys))
+        // The db file of a forced cluster may be a backup, whose keys the log does not show to members that join.
+        let needs_snapshot = has_other_version || task_config.force_new_cluster;
+        let snapshot_needed_at = if needs_snapshot && !has_v2_keys { state.applied.index } else { 0 };
+        Ok((log, db, state, snapshot_needed_at, has_v2_keys))
     })
     .await?;
     if has_v2_keys && !std::mem::replace(&mut config.hold_cluster_version, true) {
@@ -290,7 +292,7 @@ async fn start_from_files(
         alarms: state.alarms,
         membership: state.membership,
         downgrade: state.downgrade,
-        version_changed_at,
+        snapshot_needed_at,
     };
     let replica = Replica {
         machine: ReplicatedState::new(restored, cluster.clone(), compactor, metrics.apply.clone(), quotas.clone()),

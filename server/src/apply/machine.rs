@@ -53,8 +53,8 @@ pub struct ReplicatedState {
     downgrade: Option<String>,
     /// Changes for the db file that were not passed on yet.
     ops: Vec<BackendOp>,
-    /// The index of the last upgrade or downgrade of the cluster that may need a snapshot, or 0.
-    pub(super) version_changed_at: u64,
+    /// The index up to which others must not replay the log, or 0: the cluster was upgraded, downgraded or forced.
+    pub(super) snapshot_needed_at: u64,
 }
 
 /// The initial state, as restored from the db file.
@@ -72,8 +72,8 @@ pub struct RestoredState {
     pub membership: Membership,
     /// The target version of the downgrade in progress, if there is one.
     pub downgrade: Option<String>,
-    /// An index after a change of the cluster version that no snapshot covers yet, or 0.
-    pub version_changed_at: u64,
+    /// An index after a change of the cluster version, or a forced start, that no snapshot covers yet, or 0.
+    pub snapshot_needed_at: u64,
 }
 
 impl ReplicatedState {
@@ -85,7 +85,7 @@ impl ReplicatedState {
         metrics: ApplyMetrics,
         quotas: Arc<Quotas>,
     ) -> ReplicatedState {
-        let RestoredState { keyspace, lessor, auth, alarms, membership, downgrade, version_changed_at } = restored;
+        let RestoredState { keyspace, lessor, auth, alarms, membership, downgrade, snapshot_needed_at } = restored;
         let machine = ReplicatedState {
             keyspace,
             lessor,
@@ -98,7 +98,7 @@ impl ReplicatedState {
             quotas,
             downgrade,
             ops: Vec::new(),
-            version_changed_at,
+            snapshot_needed_at,
         };
         machine.publish_cluster_state();
         machine
@@ -245,7 +245,7 @@ impl ReplicatedState {
     fn set_cluster_version(&mut self, version: &str, index: u64) {
         let before = self.membership.cluster_version.replace(version.to_owned());
         if before.is_some_and(|before| before != version && before != version::MIN_CLUSTER) {
-            self.version_changed_at = index;
+            self.snapshot_needed_at = index;
         }
         self.publish_cluster_state();
         self.ops.push(BackendOp::Put(schema::cluster_version(version)));

@@ -151,7 +151,7 @@ impl StateMachine for Replica {
 
     fn snapshot_needed_at(&self) -> u64 {
         // etcd replays the log since the last snapshot, and stops at entries of a release that it does not support.
-        self.machine.version_changed_at
+        self.machine.snapshot_needed_at
     }
 
     fn accepts(&self, change: &ConfChange) -> bool {

@@ -243,7 +243,7 @@ impl Machine {
             alarms: state.alarms,
             membership: state.membership,
             downgrade: state.downgrade,
-            version_changed_at: 0,
+            snapshot_needed_at: 0,
         };
         let replica = Replica {
             machine: ReplicatedState::new(restored, cluster.clone(), compactor, metrics.apply.clone(), quotas.clone()),

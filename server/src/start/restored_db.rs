@@ -30,6 +30,11 @@ pub(super) fn adopt(
     let Some(members) = history::members(None, entries, founders, &state.membership, usize::MAX) else {
         return Ok(None);
     };
+    if founders > 1 {
+        tracing::warn!(
+            "founding a cluster on a restored db file; members that start without the same file lack its keys"
+        );
+    }
     (state.applied.index, state.term) = (founders, entries[entries.len() - 1].term());
     let mut repairs = history::repair(state, &members);
     repairs.push(BackendOp::Put(schema::conf_state(&members.conf_state())));

@@ -451,11 +451,7 @@ async fn a_member_that_joins_a_cluster_forced_from_a_restored_db_file_gets_its_k
         cluster.nodes[0].put(put("a", "1")).await.unwrap();
         let mut restored = cluster.nodes.remove(0).stopped().await;
         std::fs::remove_dir_all(restored.config.wal_path()).unwrap();
-        let db = Db::open(restored.config.snap_path().join("db"), db::Options::default()).unwrap();
-        let mut txn = db.begin_write().unwrap();
-        schema::applied(1, 1).iter().for_each(|value| value.put(&mut txn).unwrap());
-        txn.commit().unwrap();
-        drop(db);
+        copy_as_restored(&restored.config.snap_path().join("db"), &restored.config);
         if is_moved {
             cluster.list[0].1 = vec![port().url];
         }
@@ -471,6 +467,33 @@ async fn a_member_that_joins_a_cluster_forced_from_a_restored_db_file_gets_its_k
         assert_eq!(joined.member_list(MemberListRequest::default()).await.unwrap().members.len(), 2);
         assert_eq!(cluster.agree().await, 2);
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_that_joins_a_forced_cluster_gets_the_keys_of_a_backup_that_replaced_its_db_file() {
+    let mut cluster = Cluster::start(1, |_| {}).await;
+    let mut member = cluster.nodes.remove(0).stopped().await;
+    let without_key = new_dir();
+    copy_dir(&member.config.data_dir, without_key.path());
+    let node = member.start().await;
+    node.put(put("a", "1")).await.unwrap();
+    member = node.stopped().await;
+    let backup = member.config.snap_path().join("db");
+    (member.config.data_dir, member.config.force_new_cluster) = (without_key.path().into(), true);
+    copy_as_restored(&backup, &member.config);
+    cluster.nodes.push(member.start().await);
+    let joined = cluster.join(&HeaderMap::new(), |_| {}).await;
+    assert_eq!(joined.range(get("a")).await.unwrap().count, 1);
+}
+
+/// Gives a member this db file, with the index that a restore for one member sets.
+fn copy_as_restored(backup: &Path, config: &Config) {
+    let path = config.snap_path().join("db");
+    std::fs::write(&path, std::fs::read(backup).unwrap()).unwrap();
+    let db = Db::open(path, db::Options::default()).unwrap();
+    let mut txn = db.begin_write().unwrap();
+    schema::applied(1, 1).iter().for_each(|value| value.put(&mut txn).unwrap());
+    txn.commit().unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -498,8 +521,8 @@ async fn a_member_that_joins_does_not_continue_a_db_file_of_the_lost_history() {
     };
     let joined = cluster.join(&HeaderMap::new(), in_old_dir).await;
     assert_eq!(joined.range(get("lost")).await.unwrap().count, 0);
+    assert!(lost.config.snap_path().join(format!("db.{:x}.unused", joined.member.id())).exists());
     assert_eq!(cluster.agree().await, 22);
-    assert!(lost.config.snap_path().join("db.unused").exists());
 }
 
 #[tokio::test(flavor = "multi_thread")]
