@@ -98,6 +98,6 @@ impl<S: Handler> Handler for DrainLayer<S> {
             response = self.inner.handle(call) => response?,
             () = &mut stop => return Err(CallFailure::Stopped),
         };
-        Ok(interrupt(response, stop.map(|()| CallFailure::Stopped).boxed()))
+        Ok(interrupt(*response, stop.map(|()| CallFailure::Stopped).boxed()))
     }
 }

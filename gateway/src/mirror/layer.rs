@@ -62,7 +62,7 @@ impl<S: Handler> Handler for MirrorLayer<S> {
                 Ok(response) => return Ok(response.into()),
                 Err(call) if active.awaits_recheck(call.request.headers()) => {
                     let served = active.state.next_serving().map(|()| Status::unavailable(watches::CHECK_AGAIN).into());
-                    return Ok(interrupt(self.inner.handle(call).boxed().await?, served.boxed()));
+                    return Ok(interrupt(*self.inner.handle(call).boxed().await?, served.boxed()));
                 }
                 Err(call) => call,
             },

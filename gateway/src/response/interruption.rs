@@ -13,7 +13,7 @@ use http_body::{Frame, SizeHint};
 use crate::request::call::CallFailure;
 
 /// Lets a response pass until `failure` resolves, and then ends it with that.
-pub(crate) fn interrupt(response: Box<Response>, failure: BoxFuture<'static, CallFailure>) -> Box<Response> {
+pub(crate) fn interrupt(response: Response, failure: BoxFuture<'static, CallFailure>) -> Box<Response> {
     response.map(|inner| Body::new(InterruptedBody { inner, failure })).into()
 }
 

@@ -2,8 +2,6 @@
 
 use std::sync::atomic::Ordering;
 
-use forebay_proto::etcdserverpb::AlarmType;
-
 use super::Upstream;
 
 /// The first etcd release with RangeStream.
@@ -35,11 +33,6 @@ impl Upstream {
         let Upstream::Remote(pool) = self else { return true };
         let statuses = pool.statuses();
         !statuses.is_empty() && statuses.iter().all(|status| checks_nested_txns(parse(&status.version)))
-    }
-
-    /// Returns whether a nested txn could write in spite of a NOSPACE alarm, as before etcd 3.5.33, 3.6.14 and 3.7.1.
-    pub(crate) fn may_nest_past_an_alarm(&self) -> bool {
-        matches!(self, Upstream::Remote(pool) if pool.has_alarm(AlarmType::Nospace))
     }
 
     /// Returns whether every member supports RangeStream.

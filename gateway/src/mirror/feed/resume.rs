@@ -26,8 +26,8 @@ use crate::own_calls::{caller::UpstreamCaller, credentials::GatewayUser};
 
 /// The number of keys that are compared: this many that were written last, and as many from all over the keyspace.
 const SAMPLE_KEYS: usize = 32;
-/// The search for later writes makes etcd read every value. So it asks for pages of this many keys or bytes, and leaves
-/// all but the first pages to the audit.
+/// The search for later writes makes etcd read every value. So it asks for pages of this many keys or bytes. After
+/// this many full pages, it leaves the rest to the audit.
 const SEARCH_KEYS: usize = 5_000;
 const SEARCH_BYTES: u64 = 4 << 20;
 const SEARCH_PAGES: usize = 25;
@@ -61,24 +61,23 @@ fn search_for_later_writes(reader: &MirrorReader) -> Option<(Vec<KeyRange>, i64)
         return None;
     }
     let scanned = reader.evaluate(0, |snapshot| {
-        let (mut pages, mut newest) = (Vec::new(), 0);
+        let (mut pages, mut full_pages, mut newest) = (Vec::new(), 0, 0);
         for range in reader.ranges().iter() {
             let ((mut start, end), mut keys, mut bytes) = (range.key_and_range_end(), 0, 0);
             snapshot.scan(&range, snapshot.revision(), &mut |version| {
-                if keys >= SEARCH_KEYS || bytes >= SEARCH_BYTES {
+                if full_pages < SEARCH_PAGES && (keys >= SEARCH_KEYS || bytes >= SEARCH_BYTES) {
                     let next = Bytes::copy_from_slice(version.key());
                     pages.push(KeyRange::Range(std::mem::replace(&mut start, next.clone()), next));
-                    (keys, bytes) = (0, 0);
+                    (full_pages, keys, bytes) = (full_pages + 1, 0, 0);
                 }
                 (keys, bytes, newest) = (keys + 1, bytes + version.size(), newest.max(version.mod_revision()));
                 ControlFlow::Continue(())
             });
-            pages.push(KeyRange::new(start, end));
+            pages.extend((full_pages < SEARCH_PAGES).then(|| KeyRange::new(start, end)));
         }
         Ok((pages, newest))
     });
-    let (mut pages, newest) = scanned.expect("the current revision can be read");
-    pages.truncate(SEARCH_PAGES);
+    let (pages, newest) = scanned.expect("the current revision can be read");
     // Without keys, the counts have decided.
     (0 < newest && newest < reader.revision()).then_some((pages, newest))
 }

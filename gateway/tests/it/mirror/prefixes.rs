@@ -43,7 +43,7 @@ async fn b40_a_mirror_of_prefixes_notices_a_restore_that_lost_only_writes_to_oth
         fill();
         etcd.put("other", "lost");
         let mirror = MirrorConfig {
-            prefixes: vec!["own/".into()],
+            prefixes: (0..30).map(|number| format!("empty{number}/").into()).chain(["own/".into()]).collect(),
             is_confined: true,
             past_revisions: 0,
             ..MirrorConfig::default()
