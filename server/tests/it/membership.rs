@@ -519,7 +519,7 @@ async fn a_member_that_joins_does_not_continue_a_db_file_of_the_lost_history() {
         config.initial_cluster.remove(1);
         config.data_dir.clone_from(&lost.config.data_dir);
     };
-    let joined = cluster.join(&HeaderMap::new(), in_old_dir).await;
+    let joined = tokio::time::timeout(LIMIT, cluster.join(&HeaderMap::new(), in_old_dir)).await.expect("it joins");
     assert_eq!(joined.range(get("lost")).await.unwrap().count, 0);
     assert!(lost.config.snap_path().join(format!("db.{:x}.unused", joined.member.id())).exists());
     assert_eq!(cluster.agree().await, 22);

@@ -520,7 +520,7 @@ fn the_only_snapshot_file_stays_until_the_log_has_a_record_of_the_next_one() {
             }
         }
         assert!(fixture.thread.join().is_err());
-        let opened = OpenedLog::open(config.clone(), &locked(&disk.crash(|| false)), None, None).unwrap();
+        let opened = OpenedLog::open(config.clone(), &locked(&disk.killed()), None, None).unwrap();
         assert!(opened.snapshot_index() > 0);
         assert!(opened.entries().unwrap().is_some(), "the file is gone after a failure at call {call}");
     }
