@@ -76,7 +76,11 @@ impl GatewayProbes {
 
 impl Probes for GatewayProbes {
     fn alarms(&self) -> Vec<AlarmType> {
-        [AlarmType::Nospace, AlarmType::Corrupt].into_iter().filter(|alarm| self.pool.has_alarm(*alarm)).collect()
+        let statuses = self.pool.statuses();
+        let raised = |alarm: &AlarmType| {
+            statuses.iter().flat_map(|status| &status.errors).any(|error| error.contains(alarm.as_str_name()))
+        };
+        [AlarmType::Nospace, AlarmType::Corrupt].into_iter().filter(raised).collect()
     }
 
     fn fault(&self) -> Option<String> {

@@ -28,7 +28,6 @@ pub(crate) mod version;
 use std::time::Duration;
 
 use forebay_edge::{Api, Response, trace};
-use forebay_proto::etcdserverpb::AlarmType;
 use futures::FutureExt as _;
 use tokio::sync::watch;
 
@@ -81,11 +80,6 @@ impl Upstream {
         let endpoints = pool.endpoints.load();
         let connected = endpoints.iter().filter(|endpoint| endpoint.is_connected());
         connected.map(|endpoint| endpoint.round_trip.get()).min().unwrap_or_default()
-    }
-
-    /// Returns whether a remote member has reported a NOSPACE alarm.
-    pub(crate) fn has_nospace_alarm(&self) -> bool {
-        matches!(self, Upstream::Remote(pool) if pool.has_alarm(AlarmType::Nospace))
     }
 
     /// Returns by which factor limits on the data under way must grow, because most of that data is in the network.

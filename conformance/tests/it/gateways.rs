@@ -427,21 +427,20 @@ async fn an_object_quota_lets_no_update_past_the_nospace_alarm_of_an_older_etcd(
     let policy_flag = format!("--policy={}", policy.path().display());
     let gateway = Gateway::start(&[etcd.client.to_string()], &[&policy_flag]).await?;
     put_key(&gateway.channel(), "k", "old").await?;
-    Call::post("/v3/maintenance/alarm", r#"{"action":"ACTIVATE","alarm":"NOSPACE"}"#).send(etcd.client).await?;
-    let began = Instant::now();
-    while !Call::get("/health").send(gateway.client).await?.body_text().contains("NOSPACE") {
-        ensure!(began.elapsed() < LIMIT, "the gateway does not report the alarm");
-        sleep(Duration::from_millis(50)).await;
-    }
     // A gateway nests an update only while it has other writes under way.
-    let update = r#"{"success":[{"request_put":{"key":"aw==","value":"bmV3"}}]}"#;
-    let send = async |_| Call::post("/v3/kv/txn", update).send(gateway.client).await;
-    let mut answers = stream::iter(0..200).map(send).buffer_unordered(8);
-    while let Some(answer) = answers.next().await {
-        let text = answer?.body_text();
-        ensure!(text.contains("database space exceeded"), "{text}");
-    }
-    Ok(())
+    let update_often = async |expected: &str| {
+        let update = r#"{"success":[{"request_put":{"key":"aw==","value":"bmV3"}}]}"#;
+        let send = async |_| Call::post("/v3/kv/txn", update).send(gateway.client).await;
+        let mut answers = stream::iter(0..100).map(send).buffer_unordered(8);
+        while let Some(answer) = answers.next().await {
+            let text = answer?.body_text();
+            ensure!(text.contains(expected) && !text.contains("response_txn"), "{text}");
+        }
+        Ok(())
+    };
+    update_often(r#""succeeded":true,"responses":[{"response_put""#).await?;
+    Call::post("/v3/maintenance/alarm", r#"{"action":"ACTIVATE","alarm":"NOSPACE"}"#).send(etcd.client).await?;
+    update_often("database space exceeded").await
 }
 
 async fn an_empty_range_end_reads_one_key_although_the_release_behind_the_gateway_reads_more() -> anyhow::Result<()> {

@@ -9,10 +9,7 @@ use std::{
 };
 
 use arc_swap::ArcSwapOption;
-use forebay_proto::{
-    Error,
-    etcdserverpb::{AlarmType, StatusResponse},
-};
+use forebay_proto::{Error, etcdserverpb::StatusResponse};
 use futures::{StreamExt as _, future, stream::FuturesUnordered};
 use http::HeaderValue;
 use tokio::{
@@ -157,11 +154,6 @@ impl Pool {
     /// Returns the status of each reachable member from its last probe.
     pub(crate) fn probed_statuses(&self) -> Vec<Arc<StatusResponse>> {
         self.health().into_iter().filter_map(|(_, health)| health?.status.clone()).collect()
-    }
-
-    /// Returns true if a member reported this alarm in its last status.
-    pub(crate) fn has_alarm(&self, alarm: AlarmType) -> bool {
-        self.statuses().iter().flat_map(|status| &status.errors).any(|error| error.contains(alarm.as_str_name()))
     }
 
     /// Stores the answer to a status request of the gateway's own user.

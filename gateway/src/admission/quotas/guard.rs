@@ -176,6 +176,15 @@ pub(super) fn wrap_update(method: &Method, message: &Bytes, keys: &[&Bytes]) -> 
     with_operation(&TxnRequest { compare: keys.iter().map(exists).collect(), ..TxnRequest::default() }, method, message)
 }
 
+/// The framed txn around a framed one, with a put of `key` in the branch that is never taken. Before 3.5.33, 3.6.14 and
+/// 3.7.1, etcd does not count nested puts, and would carry them out in spite of a NOSPACE alarm.
+pub(super) fn count_as_write(txn: &Bytes, key: &Bytes) -> Bytes {
+    let put = PutRequest { key: key.clone(), ..PutRequest::default() };
+    let outer =
+        TxnRequest { failure: vec![RequestOp { request: Some(Request::RequestPut(put)) }], ..TxnRequest::default() };
+    with_operation(&outer, Method::find(TXN), &txn.slice(grpc::PREFIX..))
+}
+
 /// Returns txns that do nothing, and together need the same permissions as this one. Their operations are in the branch
 /// that is not taken.
 pub(super) fn permission_probes(txn: TxnRequest) -> impl Iterator<Item = TxnRequest> {
@@ -207,7 +216,7 @@ pub(super) enum GuardedOutcome {
     Conflict(Vec<GuardedCount>),
 }
 
-/// Reads the response to [`wrap`] or [`wrap_update`]. `budgets` is the number of budgets.
+/// Reads the response to [`wrap`], [`wrap_update`] or [`count_as_write`]. `budgets` is the number of budgets.
 pub(super) fn unwrap(method: &Method, message: &Bytes, budgets: usize) -> Option<GuardedOutcome> {
     let (mut header, mut succeeded, mut last) = (Bytes::new(), false, None);
     each(message, |tag, value| match (tag, value) {

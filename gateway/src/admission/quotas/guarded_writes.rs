@@ -227,7 +227,17 @@ pub(super) async fn send_as_update(
     method: &Method,
     keys: &[&Bytes],
 ) -> Result<Option<Box<Response>>, EarlyAnswer> {
-    match send_wrapped(upstream, method, guard::wrap_update(method, &upstream.admitted.message, keys), 0).await? {
+    let (mut txn, is_nested) = (guard::wrap_update(method, &upstream.admitted.message, keys), method.path == TXN);
+    if is_nested {
+        txn = guard::count_as_write(&txn, keys[0]);
+    }
+    let attempt = match send_wrapped(upstream, method, txn, 0).await? {
+        Attempt::Decided(GuardedOutcome::Written(outer)) if is_nested => {
+            Attempt::Decided(guard::unwrap(method, &outer, 0).ok_or_else(|| Err(invalid_response()))?)
+        }
+        attempt => attempt,
+    };
+    match attempt {
         Attempt::Decided(GuardedOutcome::Written(answer)) => Ok(Some(reply(&answer))),
         Attempt::Decided(GuardedOutcome::Conflict(_)) | Attempt::GuardRefused => Ok(None),
     }

@@ -106,8 +106,6 @@ impl<S: Handler> QuotaLayer<S> {
         let keys: Vec<&Bytes> = near.iter().flat_map(|demand| demand.keys.iter().copied()).collect();
         if kubernetes_write.is_none()
             && near.iter().any(|demand| demand.budget.has_guarded_writes())
-            // Before 3.5.33, 3.6.14 and 3.7.1, etcd would carry out the nested puts in spite of the alarm.
-            && !self.upstream.has_nospace_alarm()
             && in_time(near[0].quota, until, upstream.count_existing(&keys, LATEST)).await? == keys.len() as i64
             && let Some(response) = send_as_update(upstream, call.method, &keys).await?
         {
