@@ -7,6 +7,8 @@ use super::*;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn bodies_round_trip_between_our_client_and_our_server() {
     let sender = connect(serve(server_settings()));
+    // Until the server's settings arrive, the client does not know its limit, and further streams would be refused.
+    is_echoed(sender.clone()).await;
     let mut calls = JoinSet::new();
     for _ in 0..2000 {
         calls.spawn(is_echoed(sender.clone()));
