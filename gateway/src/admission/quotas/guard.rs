@@ -171,18 +171,27 @@ pub(super) fn wrap(method: &Method, message: &Bytes, updates: &[GuardUpdate<'_>]
 }
 
 /// The framed txn around a Put or a Txn that succeeds only if these keys exist.
+///
+/// Before 3.5.33, 3.6.14 and 3.7.1, etcd does not count nested puts, and would carry them out in spite of a NOSPACE
+/// alarm. So a Txn gets one more txn around it, with a put in the branch that is never taken.
 pub(super) fn wrap_update(method: &Method, message: &Bytes, keys: &[&Bytes]) -> Bytes {
     let exists = |key: &&Bytes| compare(key, CompareTarget::Mod, CompareResult::Greater, TargetUnion::ModRevision(0));
-    with_operation(&TxnRequest { compare: keys.iter().map(exists).collect(), ..TxnRequest::default() }, method, message)
+    let condition = TxnRequest { compare: keys.iter().map(exists).collect(), ..TxnRequest::default() };
+    let txn = with_operation(&condition, method, message);
+    if method.path != TXN {
+        return txn;
+    }
+    let put = Request::RequestPut(PutRequest { key: keys[0].clone(), ..PutRequest::default() });
+    let outer = TxnRequest { failure: vec![RequestOp { request: Some(put) }], ..TxnRequest::default() };
+    with_operation(&outer, method, &txn.slice(grpc::PREFIX..))
 }
 
-/// The framed txn around a framed one, with a put of `key` in the branch that is never taken. Before 3.5.33, 3.6.14 and
-/// 3.7.1, etcd does not count nested puts, and would carry them out in spite of a NOSPACE alarm.
-pub(super) fn count_as_write(txn: &Bytes, key: &Bytes) -> Bytes {
-    let put = PutRequest { key: key.clone(), ..PutRequest::default() };
-    let outer =
-        TxnRequest { failure: vec![RequestOp { request: Some(Request::RequestPut(put)) }], ..TxnRequest::default() };
-    with_operation(&outer, Method::find(TXN), &txn.slice(grpc::PREFIX..))
+/// Reads the response to [`wrap_update`].
+pub(super) fn unwrap_update(method: &Method, message: &Bytes) -> Option<GuardedOutcome> {
+    match unwrap(method, message, 0)? {
+        GuardedOutcome::Written(inner) if method.path == TXN => unwrap(method, &inner, 0),
+        outcome => Some(outcome),
+    }
 }
 
 /// Returns txns that do nothing, and together need the same permissions as this one. Their operations are in the branch
@@ -216,7 +225,7 @@ pub(super) enum GuardedOutcome {
     Conflict(Vec<GuardedCount>),
 }
 
-/// Reads the response to [`wrap`], [`wrap_update`] or [`count_as_write`]. `budgets` is the number of budgets.
+/// Reads the response to [`wrap`]. `budgets` is the number of budgets.
 pub(super) fn unwrap(method: &Method, message: &Bytes, budgets: usize) -> Option<GuardedOutcome> {
     let (mut header, mut succeeded, mut last) = (Bytes::new(), false, None);
     each(message, |tag, value| match (tag, value) {

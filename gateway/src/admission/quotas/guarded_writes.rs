@@ -217,7 +217,8 @@ async fn send(
     method: &Method,
     updates: &[GuardUpdate<'_>],
 ) -> Result<Attempt, EarlyAnswer> {
-    send_wrapped(upstream, method, guard::wrap(method, &upstream.admitted.message, updates), updates.len()).await
+    let txn = guard::wrap(method, &upstream.admitted.message, updates);
+    send_wrapped(upstream, txn, |response| guard::unwrap(method, response, updates.len())).await
 }
 
 /// Sends a write on the condition that its keys exist. Returns `None` if nothing was written for that reason, or
@@ -227,37 +228,25 @@ pub(super) async fn send_as_update(
     method: &Method,
     keys: &[&Bytes],
 ) -> Result<Option<Box<Response>>, EarlyAnswer> {
-    let (mut txn, is_nested) = (guard::wrap_update(method, &upstream.admitted.message, keys), method.path == TXN);
-    if is_nested {
-        txn = guard::count_as_write(&txn, keys[0]);
-    }
-    let attempt = match send_wrapped(upstream, method, txn, 0).await? {
-        Attempt::Decided(GuardedOutcome::Written(outer)) if is_nested => {
-            Attempt::Decided(guard::unwrap(method, &outer, 0).ok_or_else(|| Err(invalid_response()))?)
-        }
-        attempt => attempt,
-    };
-    match attempt {
+    let txn = guard::wrap_update(method, &upstream.admitted.message, keys);
+    match send_wrapped(upstream, txn, |response| guard::unwrap_update(method, response)).await? {
         Attempt::Decided(GuardedOutcome::Written(answer)) => Ok(Some(reply(&answer))),
         Attempt::Decided(GuardedOutcome::Conflict(_)) | Attempt::GuardRefused => Ok(None),
     }
 }
 
-/// Sends the txn around a write. `budgets` is the number of its guards.
+/// Sends the txn around a write, and reads the response with `unwrap`.
 async fn send_wrapped(
     upstream: &QuotaCaller<'_, impl Handler>,
-    method: &Method,
     txn: Bytes,
-    budgets: usize,
+    unwrap: impl FnOnce(&Bytes) -> Option<GuardedOutcome>,
 ) -> Result<Attempt, EarlyAnswer> {
     let sending = async {
         upstream.check_before_nesting().await?;
         upstream.call(TXN, txn).await
     };
     match sending.boxed().await {
-        Ok(message) => {
-            guard::unwrap(method, &message, budgets).map(Attempt::Decided).ok_or_else(|| Err(invalid_response()))
-        }
+        Ok(message) => unwrap(&message).map(Attempt::Decided).ok_or_else(|| Err(invalid_response())),
         Err(ReadFailure::Status(status)) if !may_be_due_to_the_guard(&status) => Err(Ok(status_response(status))),
         Err(ReadFailure::Call(failure)) => Err(Err(failure)),
         Err(ReadFailure::Status(_) | ReadFailure::Uncountable) => Ok(Attempt::GuardRefused),
