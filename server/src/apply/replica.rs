@@ -151,6 +151,7 @@ impl StateMachine for Replica {
 
     fn snapshot_needed_at(&self) -> u64 {
         // etcd replays the log since the last snapshot, and stops at entries of a release that it does not support.
+        // After a forced start, the db file may have keys that the log lacks.
         self.machine.snapshot_needed_at
     }
 

@@ -94,7 +94,7 @@ impl<S: StateMachine, T: Transport> Driver<S, T> {
                 self.observe_write(written);
                 self.wal.release_to(metadata.index());
                 if self.config.snapshots_max == 1 {
-                    self.snapshots.purge(1)?;
+                    self.snapshots.purge(&metadata, 1)?;
                 }
                 tracing::info!(index = metadata.index(), term = metadata.term(), "saved snapshot");
             }

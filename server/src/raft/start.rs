@@ -17,7 +17,7 @@ use forebay_proto::{
 };
 use forebay_storage::{
     data_dir::LockedDataDir,
-    snap::{MemberRecord, Membership, Snapshots, member_json},
+    snap::{self, MemberRecord, Membership, Snapshots, member_json},
     wal::{self, EntryDataLimit, RecoveredLog, Wal},
 };
 use prost::Message as _;
@@ -141,11 +141,9 @@ impl OpenedLog {
     /// The entries of the log, and the snapshot before them. `None` if the file of that snapshot is missing. Entries
     /// may have lost their data to the [`EntryDataLimit`].
     pub(crate) fn entries(&self) -> Result<Option<WrittenLog<'_>>, RaftError> {
-        // A file of an earlier cluster in this directory may have the same index.
-        let (index, term) = (self.snapshot_index(), self.recovered.snapshot.term());
-        let base = match index {
+        let base = match self.snapshot_index() {
             0 => None,
-            _ => match self.snapshots.newest(|metadata| (metadata.index(), metadata.term()) == (index, term))? {
+            index => match self.snapshots.find(self.recovered.snapshot.term(), index)? {
                 None => return Ok(None),
                 base => base,
             },
@@ -430,10 +428,10 @@ impl OpenedLog {
 /// not have the configuration.
 fn configuration_in_file(snapshots: &Snapshots, snapshot: &walpb::Snapshot) -> Result<ConfState, RaftError> {
     let (index, term) = (snapshot.index(), snapshot.term());
-    let file = snapshots.newest(|metadata| (metadata.index(), metadata.term()) == (index, term))?;
+    let file = snapshots.find(term, index)?;
     let conf_state = file.and_then(|file| file.metadata?.conf_state).filter(|state| !state.voters.is_empty());
     conf_state.ok_or_else(|| {
-        let name = format!("{term:016x}-{index:016x}.snap");
+        let name = snap::file_name(term, index);
         RaftError::Invariant(format!(
             "the log of an etcd 3.4 comes with the snapshot file {name}, which lists the voters"
         ))

@@ -74,7 +74,7 @@ impl Snapshots {
     /// returns.
     pub fn save(&self, snapshot: &raftpb::Snapshot) -> Result<(), SnapError> {
         let metadata = snapshot.metadata.clone().unwrap_or_default();
-        let name = format!("{:016x}-{:016x}.snap", metadata.term(), metadata.index());
+        let name = file_name(metadata.term(), metadata.index());
         let data = Bytes::from(snapshot.encode_to_vec());
         let envelope = snappb::Snapshot { crc: Some(crc32c::crc32c(&data)), data: Some(data) };
         let temporary = self.0.dir.join(format!("tmp{name}"));
@@ -106,9 +106,15 @@ impl Snapshots {
         BackgroundWork::begin(&*self.0.disk, "raft-snapshot", move || {
             let start = Instant::now();
             snapshots.save(&snapshot)?;
-            snapshots.purge(keep)?;
+            snapshots.purge(&snapshot.metadata.unwrap_or_default(), keep)?;
             Ok(start.elapsed())
         })
+    }
+
+    /// Returns the snapshot with this term and index, if its file is valid. The index alone is not enough, because a
+    /// file of an earlier cluster may have it too.
+    pub fn find(&self, term: u64, index: u64) -> Result<Option<raftpb::Snapshot>, SnapError> {
+        self.newest(|metadata| (metadata.term(), metadata.index()) == (term, index))
     }
 
     /// Returns the newest valid snapshot that `is_wanted` accepts by its metadata. Members of 3.6 and older want the
@@ -137,9 +143,12 @@ impl Snapshots {
         Ok(None)
     }
 
-    /// Removes all but the newest `keep` snapshot files. 0 keeps all. This is `--max-snapshots`.
-    pub fn purge(&self, keep: usize) -> Result<(), SnapError> {
-        let names = self.0.names()?;
+    /// Removes all but the newest `keep` snapshot files up to `current`. 0 keeps all. This is `--max-snapshots`.
+    ///
+    /// Files of an earlier cluster may have higher terms. They do not count, or they would push out the current one.
+    pub fn purge(&self, current: &raftpb::SnapshotMetadata, keep: usize) -> Result<(), SnapError> {
+        let (mut names, current) = (self.0.names()?, file_name(current.term(), current.index()));
+        names.retain(|name| *name <= current);
         let superfluous = if keep == 0 { 0 } else { names.len().saturating_sub(keep) };
         for name in &names[..superfluous] {
             let path = self.0.dir.join(name);
@@ -201,6 +210,11 @@ impl SnapshotFiles {
         }
         raftpb::Snapshot::decode(data).map_err(|error| broken(error.to_string()))
     }
+}
+
+/// The name of the snapshot file with this term and index.
+pub fn file_name(term: u64, index: u64) -> String {
+    format!("{term:016x}-{index:016x}.snap")
 }
 
 /// The name of a db file that came with the leader's snapshot at this index, and is not installed yet. It is the same
@@ -280,9 +294,19 @@ mod tests {
         }
         assert_eq!(snapshots.newest(|_| true).unwrap(), Some(snapshot(10, 300)));
         assert_eq!(snapshots.newest(|metadata| metadata.index() < 100).unwrap(), Some(snapshot(10, 40)));
-        snapshots.purge(2).unwrap();
+        snapshots.purge(&snapshot(10, 300).metadata.unwrap(), 2).unwrap();
         let left = ["000000000000000a-0000000000000028.snap", "000000000000000a-000000000000012c.snap"];
         assert_eq!(disk.list(Path::new("/m/snap")).unwrap(), left);
+    }
+
+    #[test]
+    fn files_of_an_earlier_cluster_do_not_push_out_the_current_snapshot() {
+        let snapshots = opened(&SimDisk::new());
+        for (term, index) in [(9, 500), (9, 600), (2, 10), (2, 20), (2, 30)] {
+            snapshots.save(&snapshot(term, index)).unwrap();
+        }
+        snapshots.purge(&snapshot(2, 30).metadata.unwrap(), 2).unwrap();
+        assert_eq!([10, 20, 30].map(|index| snapshots.find(2, index).unwrap().is_some()), [false, true, true]);
     }
 
     #[test]
