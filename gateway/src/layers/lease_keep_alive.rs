@@ -95,8 +95,8 @@ struct KeepAliveSession<S> {
     head: http::request::Parts,
     /// The client's requests. `None` after the client has closed its side.
     client: Option<Messages<LeaseKeepAliveRequest>>,
-    /// Renewals without a response, in order, including those that wait for an upstream stream. etcd answers each once,
-    /// in this order.
+    /// Renewals without a response, in order, including those that wait for an upstream stream. etcd answers each once
+    /// and in this order; its grpc-proxy keeps the order only for each lease.
     unanswered: VecDeque<Bytes>,
     upstream: Option<UpstreamStream>,
     /// Shortest TTL seen.
@@ -236,11 +236,10 @@ impl<S: Handler> KeepAliveSession<S> {
 
     /// Removes the answered renewal, notes the TTL, and frames the response for the client.
     fn on_response(&mut self, message: &Bytes) -> Bytes {
-        self.unanswered.pop_front();
+        let response = LeaseKeepAliveResponse::decode(message.clone()).unwrap_or_default();
+        remove_renewal(&mut self.unanswered, response.id);
         self.outage_since = None;
-        if let Ok(response) = LeaseKeepAliveResponse::decode(message.clone())
-            && let Ok(seconds @ 1..) = u64::try_from(response.ttl)
-        {
+        if let Ok(seconds @ 1..) = u64::try_from(response.ttl) {
             let ttl = Duration::from_secs(seconds);
             self.ttl = Some(self.ttl.map_or(ttl, |shortest| shortest.min(ttl)));
         }
@@ -295,9 +294,28 @@ impl<S: Handler> KeepAliveSession<S> {
     }
 }
 
+/// Removes the first renewal of a lease. If there is none, it removes the first of all.
+fn remove_renewal(renewals: &mut VecDeque<Bytes>, lease: i64) {
+    let is_of_lease = |renewal: &Bytes| LeaseKeepAliveRequest::decode(&renewal[..]).is_ok_and(|sent| sent.id == lease);
+    renewals.remove(renewals.iter().position(is_of_lease).unwrap_or(0));
+}
+
 async fn next_renewal(client: &mut Option<Messages<LeaseKeepAliveRequest>>) -> Result<Option<Bytes>, Status> {
     match client {
         Some(client) => client.next_bytes().await,
         None => Ok(None),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_response_out_of_order_leaves_the_other_renewals_to_be_sent_again() {
+        let renewal = |id| Bytes::from(LeaseKeepAliveRequest { id }.encode_to_vec());
+        let mut renewals = VecDeque::from([1, 2, 3, 2].map(renewal));
+        remove_renewal(&mut renewals, 2);
+        assert_eq!(renewals, [1, 3, 2].map(renewal));
     }
 }

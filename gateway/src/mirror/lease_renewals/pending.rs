@@ -1,6 +1,6 @@
 //! The renewals on one upstream stream, and the clients that wait for them.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::HashMap;
 
 use bytes::Bytes;
 use forebay_edge::grpc;
@@ -20,8 +20,7 @@ pub(super) struct RenewalRequest {
 
 #[derive(Default)]
 pub(super) struct PendingRenewals {
-    /// Leases whose renewal was sent, in the order in which etcd answers.
-    in_flight: VecDeque<i64>,
+    /// The leases whose renewal was sent. etcd answers in order, but its grpc-proxy does not.
     waiting: HashMap<i64, LeaseWaiters>,
 }
 
@@ -43,17 +42,15 @@ impl PendingRenewals {
             return None;
         }
         waiting.now.push(answer);
-        self.in_flight.push_back(lease);
         Some(lease)
     }
 
     /// Passes the upstream's response to the clients that waited for it. Returns the lease if another renewal must be
     /// sent, for clients that asked meanwhile.
     pub(super) fn on_response(&mut self, message: &Bytes) -> Result<Option<i64>, Status> {
-        let answered = LeaseKeepAliveResponse::decode(message.clone()).map(|response| response.id);
-        let lease = self.in_flight.pop_front().filter(|lease| answered == Ok(*lease));
-        let lease = lease.ok_or_else(|| Status::internal("the upstream answered a renewal that was not sent"))?;
-        let waiting = self.waiting.get_mut(&lease).expect("a pending renewal has waiters");
+        let not_sent = || Status::internal("the upstream answered a renewal that was not sent");
+        let lease = LeaseKeepAliveResponse::decode(message.clone()).map_err(|_| not_sent())?.id;
+        let waiting = self.waiting.get_mut(&lease).ok_or_else(not_sent)?;
         let frame = grpc::framed(message);
         for answer in std::mem::take(&mut waiting.now) {
             let _ = answer.send(Ok(frame.clone()));
@@ -65,7 +62,6 @@ impl PendingRenewals {
             self.waiting.remove(&lease);
             return Ok(None);
         }
-        self.in_flight.push_back(lease);
         Ok(Some(lease))
     }
 
@@ -128,12 +124,15 @@ mod tests {
     }
 
     #[test]
-    fn a_response_out_of_order_is_an_error() {
+    fn responses_may_come_in_any_order_but_only_for_renewals_that_were_sent() {
         let mut leases = PendingRenewals::default();
-        let (five, _five) = renewal(5);
-        let (six, _six) = renewal(6);
+        let (five, mut five_answered) = renewal(5);
+        let (six, mut six_answered) = renewal(6);
         leases.enqueue(five);
         leases.enqueue(six);
-        assert!(leases.on_response(&renewed(6)).is_err());
+        assert_eq!(leases.on_response(&renewed(6)).unwrap(), None);
+        assert_eq!(six_answered.try_recv().unwrap().unwrap(), grpc::framed(&renewed(6)));
+        assert!(five_answered.try_recv().is_err());
+        assert!(leases.on_response(&renewed(6)).is_err() && leases.on_response(&renewed(7)).is_err());
     }
 }

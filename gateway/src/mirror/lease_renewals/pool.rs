@@ -4,10 +4,16 @@
 //! waits for its revoke. So a renewal must never wait behind another client's renewal of another lease. A busy stream
 //! serves either one client or one lease, and any client may take an idle one.
 
-use std::collections::{BTreeSet, HashMap};
+use std::{
+    collections::{BTreeSet, HashMap},
+    time::Duration,
+};
 
 use bytes::Bytes;
-use tokio::sync::{mpsc, oneshot};
+use tokio::{
+    sync::{mpsc, oneshot},
+    time::Instant,
+};
 use tonic::Status;
 
 use super::pending::{PendingRenewals, RenewalRequest};
@@ -19,6 +25,9 @@ pub(super) type StreamId = u64;
 
 /// The most idle streams of a pool. Locks and watches need the upstream's streams too.
 const IDLE_STREAMS_MAX: usize = 16;
+/// No further client joins a stream that has been silent for this long. Its member may wait for a frozen leader, and
+/// the lease would expire although the next leader could renew it.
+const SILENCE_MAX: Duration = Duration::from_millis(500);
 
 /// The upstream streams of one identity.
 #[derive(Default)]
@@ -37,6 +46,8 @@ struct PooledStream {
     renewals: mpsc::UnboundedSender<i64>,
     abort: oneshot::Sender<()>,
     pending: PendingRenewals,
+    /// The time of the last response, or at which the stream became busy.
+    silent_since: Instant,
     /// Set if all pending renewals are from this client. It is a key of `by_client`.
     client: Option<ClientId>,
     /// Set if all pending renewals are for this lease. It is a key of `by_lease`.
@@ -59,20 +70,26 @@ impl StreamPool {
         request: RenewalRequest,
         new_id: impl FnOnce() -> StreamId,
     ) -> (StreamId, Option<NewStream>) {
-        let (lease, mut opened) = (request.lease, None);
+        let (lease, now, mut opened) = (request.lease, Instant::now(), None);
+        if let Some(stream) = self.by_lease.get(&lease).and_then(|id| self.streams.get_mut(id))
+            && now - stream.silent_since > SILENCE_MAX
+        {
+            stream.lease = None;
+            self.by_lease.remove(&lease);
+        }
         let busy = self.by_lease.get(&lease).or_else(|| self.by_client.get(&client)).copied();
         let id = busy.or_else(|| self.idle.pop_first()).unwrap_or_else(|| {
             let ((renewals, leases), (abort, aborted)) = (mpsc::unbounded_channel(), oneshot::channel());
             let id = new_id();
-            let stream =
-                PooledStream { renewals, abort, pending: PendingRenewals::default(), client: None, lease: None };
+            let pending = PendingRenewals::default();
+            let stream = PooledStream { renewals, abort, pending, silent_since: now, client: None, lease: None };
             self.streams.insert(id, stream);
             opened = Some(NewStream { leases, aborted });
             id
         });
         let stream = self.streams.get_mut(&id).expect("the indexes name only streams of the pool");
         if busy.is_none() {
-            (stream.client, stream.lease) = (Some(client), Some(lease));
+            (stream.client, stream.lease, stream.silent_since) = (Some(client), Some(lease), now);
             self.by_client.insert(client, id);
             self.by_lease.insert(lease, id);
         }
@@ -88,6 +105,7 @@ impl StreamPool {
         let stream =
             self.streams.get_mut(&id).ok_or_else(|| Status::internal("the upstream answered on a closed stream"))?;
         let due = stream.pending.on_response(message)?;
+        stream.silent_since = Instant::now();
         stream.renew(due);
         if !stream.pending.is_idle() {
             return Ok(());
@@ -234,6 +252,21 @@ mod tests {
         fixture.answer(1, 10);
         assert_eq!(fixture.sent(), [vec![10, 10], vec![11]]);
         assert!(!fixture.pool.is_busy(1) && fixture.pool.is_busy(2));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_renewal_does_not_wait_behind_another_clients_that_hangs() {
+        let mut fixture = Fixture::default();
+        fixture.renew(1, 10);
+        tokio::time::advance(SILENCE_MAX * 2).await;
+        for client in [1, 2, 3] {
+            fixture.renew(client, 10);
+        }
+        assert_eq!(fixture.sent(), [[10], [10]], "the first client stays on its stream, and the others share one");
+        fixture.answer(2, 10);
+        fixture.answer(2, 10);
+        let answered: Vec<bool> = fixture.clients.iter_mut().map(|client| client.try_recv().is_ok()).collect();
+        assert_eq!(answered, [false, false, true, true]);
     }
 
     #[test]
