@@ -172,7 +172,12 @@ impl Member {
                         "forebay: the response is too large to pass on; ask the leader",
                     ));
                 }
-                Err(error) => tracing::debug!(url, path, %error, "failed to ask the leader"),
+                Err(error) => {
+                    tracing::debug!(url, path, %error, "failed to ask the leader");
+                    if error.is_unsent() {
+                        self.0.peers.try_next_url(leader, url);
+                    }
+                }
             }
         }
         if self.0.stopping.has_started() {

@@ -98,6 +98,9 @@ pub(crate) enum ClientError {
     /// The connection failed.
     #[error("{}", with_causes(.0))]
     Connection(BoxError),
+    /// [`PeerClient::fetch`] got no connection, so the member has not seen the request.
+    #[error(transparent)]
+    Unsent(Box<ClientError>),
     /// There was no response in time.
     #[error("no response within {0:?}")]
     Timeout(Duration),
@@ -201,7 +204,7 @@ impl PeerClient {
             let _permit = self.limiter.acquire(format!("{base}{kind}")).await;
             let mut connection = match self.idle.take(base).await {
                 Some(connection) => connection,
-                None => self.open(&url).await?,
+                None => self.open(&url).await.map_err(|error| ClientError::Unsent(error.into()))?,
             };
             let (parts, body) = connection.send_request(request).await.map_err(failed)?.into_parts();
             let body = BodyReader::new(body, limit).all(ANSWER_BYTES_MAX).await.map_err(body_error)?;
@@ -300,6 +303,11 @@ async fn handshake(
 }
 
 impl ClientError {
+    /// Returns true if the request was certainly not sent.
+    pub(crate) fn is_unsent(&self) -> bool {
+        matches!(self, ClientError::Unsent(_))
+    }
+
     /// Returns true if the response is above the size limit. The same request would fail again.
     pub(crate) fn is_too_large(&self) -> bool {
         matches!(self, ClientError::Answer(error) if matches!(error.downcast_ref(), Some(StreamError::TooLarge(_))))
@@ -423,6 +431,18 @@ mod tests {
         let result = client.get(&url, "/leases", Duration::from_millis(100)).await;
         assert_matches!(result, Err(ClientError::Timeout(_)));
         assert!(futures::poll!(std::pin::pin!(listener.accept())).is_pending(), "it has not connected");
+    }
+
+    #[tokio::test]
+    async fn a_request_counts_as_unsent_only_without_a_connection() {
+        let client = PeerClient::new(None, Timeouts { read: IO_TIMEOUT, write: IO_TIMEOUT }, None);
+        let socket = tokio::net::TcpSocket::new_v4().unwrap();
+        socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+        let url = format!("http://{}", socket.local_addr().unwrap());
+        assert!(client.get(&url, "/", IO_TIMEOUT).await.unwrap_err().is_unsent());
+        let listener = socket.listen(1).unwrap();
+        let (closed, ()) = tokio::join!(client.get(&url, "/", IO_TIMEOUT), async { drop(listener.accept().await) });
+        assert!(!closed.unwrap_err().is_unsent());
     }
 
     #[tokio::test]

@@ -118,8 +118,13 @@ impl Link {
         self.deactivate(reason);
     }
 
+    /// Replaces the URLs. The one in use stays so, because the member may not listen on a new one yet.
     pub(super) fn set_urls(&self, urls: &[String]) {
-        self.urls.send_replace(urls.to_vec());
+        self.urls.send_modify(|known| {
+            let current = known.get(self.picked_index(known));
+            self.picked.store(urls.iter().position(|url| Some(url) == current).unwrap_or(0), Ordering::Relaxed);
+            *known = urls.to_vec();
+        });
     }
 
     /// Waits until the member no longer has this URL.

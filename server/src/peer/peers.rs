@@ -245,6 +245,13 @@ impl Peers {
         self.link(id).map(|link| link.urls()).unwrap_or_default()
     }
 
+    /// Changes to the next peer URL of a member, because `failed` takes no connection.
+    pub(crate) fn try_next_url(&self, id: u64, failed: &str) {
+        if let Some(link) = self.link(id) {
+            link.try_next_url(failed);
+        }
+    }
+
     /// The time since which a member has been reachable without interruption.
     pub(crate) fn active_since(&self, id: u64) -> Option<Instant> {
         self.link(id)?.active_since()

@@ -148,7 +148,7 @@ impl Member {
     }
 
     /// Asks the leader to decide and to propose the request. Returns `None` if the request was not proposed because
-    /// another member leads, or because the leader still has to catch up.
+    /// another member leads, or because the leader still has to catch up or takes no connection.
     ///
     /// The leader is asked only once. A request may have been proposed even if the response is lost, and it must not be
     /// executed twice.
@@ -200,6 +200,11 @@ impl Member {
                 return self.wait_for(id, deadline, |raft| raft.propose(propose)).await.map(Some);
             }
             Ok(_) => {}
+            Err(error) if error.is_unsent() => {
+                forget();
+                self.0.peers.try_next_url(self.raft_status().leader, url);
+                return Ok(None);
+            }
             Err(error) => tracing::debug!(url, %error, "no response from the leader to a forwarded proposal"),
         }
         Ok(Some(applied.await.ok()))

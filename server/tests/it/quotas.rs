@@ -20,7 +20,7 @@ use tonic::{Code, Status};
 
 use crate::{
     auth::{log_in, set_up_auth},
-    cluster::Cluster,
+    cluster::{Cluster, port},
     support::{Node, all, compaction, delete, error, eventually, get, grant, leased, op, put, refusal},
 };
 
@@ -268,5 +268,22 @@ async fn only_a_client_that_may_write_learns_that_a_quota_is_full() {
     for key in ["b/exists", "b/absent"] {
         assert_eq!(refusal(put_as(log_in(&node, "eve").await, key).await), error(Error::PermissionDenied), "{key}");
         assert_eq!(refusal(put_as(HeaderMap::new(), key).await), error(Error::UserEmpty), "{key}");
+    }
+}
+
+#[tokio::test]
+async fn followers_keep_the_peer_url_that_works_when_the_leader_gets_another() {
+    let cluster = Cluster::start(3, |_| {}).await;
+    let leader = cluster.leader().await;
+    cluster.nodes[leader].member.store_quotas("p", &objects(100)).await.unwrap();
+    let silent = port();
+    let peer_ur_ls = vec![silent.url.clone(), cluster.urls[leader].clone()];
+    let update = MemberUpdateRequest { id: cluster.nodes[leader].member.id(), peer_ur_ls };
+    let _: MemberUpdateResponse =
+        cluster.nodes[leader].call("/etcdserverpb.Cluster/MemberUpdate", &update).await.unwrap();
+    for node in &cluster.nodes {
+        // After this read, the member has applied the update.
+        count(node, "/q/").await;
+        node.put(put("/q/a", "v")).await.unwrap();
     }
 }
