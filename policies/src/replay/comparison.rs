@@ -87,7 +87,7 @@ pub struct RefusalComparison {
     pub prefix: String,
 }
 
-/// The requests of one client, prefix and method.
+/// The requests of one client, prefix and method that have the same rule now, and the same one then.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct TrafficComparison {
@@ -144,12 +144,14 @@ impl<'a> RefusalSums<'a> {
     }
 }
 
-struct TrafficSums<'a> {
+/// A client, a prefix, a method, the name of the present rule, and the rule of the new policy.
+type TrafficKey<'a> = (usize, &'a [u8], Rpc, &'a str, RuleId);
+
+struct TrafficSums {
     requests: u64,
     load: u64,
     refused_now: u64,
     refused_then: u64,
-    rule_now: &'a str,
     treatment: PredictedTreatment,
 }
 
@@ -167,7 +169,7 @@ impl PolicyComparison {
         };
         let clients = RecordedClients::new(recording, policy);
         let mut refusals: HashMap<RefusalKey<'_>, RefusalsByPrefix<'_>> = HashMap::new();
-        let mut traffic: HashMap<(usize, &[u8], Rpc), TrafficSums<'_>> = HashMap::new();
+        let mut traffic: HashMap<TrafficKey<'_>, TrafficSums> = HashMap::new();
         let mut unpredictable: BTreeMap<&str, u64> = BTreeMap::new();
         for (request, treatment) in recording.requests.iter().zip(treatments) {
             let client = clients.of[request.shape as usize];
@@ -199,14 +201,14 @@ impl PolicyComparison {
             comparison.refused_then += u64::from(treatment.refusal.is_some());
             let is_only_shadow = treatment.refusal.is_none() && treatment.shadow.is_some();
             comparison.shadow_refused_then += u64::from(is_only_shadow);
-            let sums = traffic.entry((client, folder, shape.rpc)).or_insert(TrafficSums {
-                requests: 0,
-                load: 0,
-                refused_now: 0,
-                refused_then: 0,
-                rule_now: name(request.rule),
-                treatment: *treatment,
-            });
+            let sums =
+                traffic.entry((client, folder, shape.rpc, name(request.rule), treatment.rule)).or_insert(TrafficSums {
+                    requests: 0,
+                    load: 0,
+                    refused_now: 0,
+                    refused_then: 0,
+                    treatment: *treatment,
+                });
             sums.requests += 1;
             sums.load += request.bytes;
             if let RecordedOutcome::Answered { actual, .. } = request.outcome {
@@ -282,13 +284,13 @@ impl PolicyComparison {
         &mut self,
         policy: &Policy,
         clients: &RecordedClients,
-        traffic: HashMap<(usize, &[u8], Rpc), TrafficSums<'_>>,
+        traffic: HashMap<TrafficKey<'_>, TrafficSums>,
     ) {
         let seconds = self.window_seconds.max(0.001);
-        for ((client, prefix, rpc), sums) in traffic {
-            let rule = policy.rule(sums.treatment.rule);
+        for ((client, prefix, rpc, rule_now, rule), sums) in traffic {
+            let rule = policy.rule(rule);
             let refusal = sums.treatment.refusal.or(sums.treatment.shadow);
-            if refusal.is_none() && sums.refused_now == 0 && sums.rule_now == rule.name {
+            if refusal.is_none() && sums.refused_now == 0 && rule_now == rule.name {
                 continue;
             }
             let is_shadow = sums.treatment.refusal.is_none() && refusal.is_some();
@@ -298,7 +300,7 @@ impl PolicyComparison {
                 rpc: rpc.name().to_owned(),
                 requests_per_second: sums.requests as f64 / seconds,
                 load_bytes_per_second: sums.load as f64 / seconds,
-                rule_now: sums.rule_now.to_owned(),
+                rule_now: rule_now.to_owned(),
                 rule_then: rule.name.clone(),
                 level_then: policy.level(rule.level).name.clone(),
                 exceeds: refusal.map(|refusal| refusal.exceeds(policy)),
@@ -308,8 +310,10 @@ impl PolicyComparison {
             });
         }
         self.changes.sort_by(|a, b| {
-            let by_refusals = b.refused_then.cmp(&a.refused_then);
-            by_refusals.then_with(|| (&a.client, &a.prefix, &a.rpc).cmp(&(&b.client, &b.prefix, &b.rpc)))
+            let [a, b] = [a, b].map(|row| {
+                (Reverse(row.refused_then), &row.client, &row.prefix, &row.rpc, &row.rule_now, &row.rule_then)
+            });
+            a.cmp(&b)
         });
         if let Some(more) = cut(&mut self.changes, |row| &row.client) {
             self.notes.push(format!("{more} more rows of changes are left out"));
@@ -416,12 +420,16 @@ impl PredictedRefusal {
 
 fn limit_with_value(policy: &Policy, rule: RuleId, limit: Limit) -> String {
     let Rule { limits, total, .. } = policy.rule(rule);
-    let rate = match limit {
-        Limit::Requests => limits.requests.or(total.requests),
-        Limit::Load => limits.load.or(total.load),
-        _ => None,
+    let rates = match limit {
+        Limit::Requests => (limits.requests, total.requests),
+        Limit::Load => (limits.load, total.load),
+        _ => (None, None),
     };
-    rate.map_or_else(|| limit.name().to_owned(), |rate| format!("{} {rate}", limit.name()))
+    match rates {
+        (Some(each), Some(total)) => format!("{} {each}, or {total} in total", limit.name()),
+        (Some(rate), None) | (None, Some(rate)) => format!("{} {rate}", limit.name()),
+        (None, None) => limit.name().to_owned(),
+    }
 }
 
 #[cfg(test)]

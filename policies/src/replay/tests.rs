@@ -297,3 +297,29 @@ fn a_storm_that_was_refused_is_predicted_within_two_percent() {
         );
     }
 }
+
+fn changes(traffic: &Traffic, policy: &Policy) -> Vec<comparison::TrafficComparison> {
+    let treatments = replay(start(), &traffic.0, policy, ReplayedQuotas::default(), &AtomicBool::new(false));
+    PolicyComparison::new(&traffic.0, policy, &treatments.expect("nothing stops it")).changes
+}
+
+#[test]
+fn requests_of_one_prefix_are_compared_rule_by_rule() {
+    let mut traffic = Traffic::default();
+    traffic.put(0, "alice", "/app/job-1", 5);
+    traffic.put(1, "alice", "/app/config", 5);
+    let jobs = policy("  flowRules:\n    - {name: jobs, matchingPrecedence: 9, match: {touching: [/app/job-]}}");
+    let [change] = &changes(&traffic, &jobs)[..] else { panic!("the put of the job gets another rule") };
+    assert_eq!((&*change.rule_now, &*change.rule_then), ("forebay-catch-all", "jobs"));
+    traffic.0.requests[0].rule = traffic.0.name("jobs");
+    assert_eq!(changes(&traffic, &jobs), [], "the active policy changes nothing");
+}
+
+#[test]
+fn a_change_names_both_rates_of_a_rule() {
+    let mut traffic = Traffic::default();
+    (0..5).for_each(|millis| traffic.put(millis, "alice", "/a", 5));
+    let rule = "{name: r, matchingPrecedence: 9, match: {}, limits: {requests: 500/s}, total: {requests: 1/h}}";
+    let [change] = &changes(&traffic, &policy(&format!("  flowRules:\n    - {rule}")))[..] else { panic!("one row") };
+    assert_eq!(change.exceeds.as_deref(), Some("requests 500/s, or 1/h in total"));
+}
