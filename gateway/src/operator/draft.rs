@@ -4,6 +4,8 @@
 //! counts until the operator enforces it. Traffic that the active policy protects gets no draft, because the draft
 //! would come before the protecting rule.
 
+use std::collections::{BTreeSet, HashSet};
+
 use forebay_policies::{
     Client, ClientName, Cost, ExpectedObjects, Limits, Mode, OnLimit, Policy, Request, Rpc, Rule, Scope, Subject, Work,
     builtin::CATCH_ALL, file, is_ipv6_host_name, prefix, units::Rate,
@@ -17,11 +19,21 @@ use crate::{admission::AdmissionState, reporting::WINDOW};
 /// Traffic as the accounting knows it, without the refused requests.
 struct Traffic {
     client: String,
+    /// The recorded clients of that name. Rules may match them by their other attributes, such as the address.
+    recorded: HashSet<Client>,
     prefix: Vec<u8>,
     rpc: Rpc,
     requests_per_second: f64,
     objects: u64,
     bytes: u64,
+}
+
+impl Traffic {
+    /// The clients that a draft would match. Without recorded ones, only the name is known.
+    fn clients(&self) -> Result<Vec<Client>, String> {
+        let named = Client::default().with(&self.client)?;
+        Ok(if self.recorded.is_empty() { vec![named] } else { self.recorded.iter().cloned().collect() })
+    }
 }
 
 /// A row of `/forebay/v1/top`.
@@ -36,6 +48,8 @@ pub(crate) struct DraftQuery {
 impl AdmissionState {
     /// Drafts a rule for the traffic of a row.
     pub(crate) fn draft(&self, DraftQuery { client, prefix, rpc }: DraftQuery) -> Result<Value, String> {
+        let policy = &self.active_policy.load_full().policy;
+        let recorded = self.reporter.recorder.clients(|known| known.name(&policy.identity).to_string() == client);
         let traffic = {
             let accounting = self.reporter.accounting.lock();
             let row = accounting.rows().iter().find(|row| {
@@ -49,6 +63,7 @@ impl AdmissionState {
             let requests = served.max(1);
             Traffic {
                 client,
+                recorded,
                 prefix: row.prefix.clone(),
                 rpc: row.rpc,
                 requests_per_second: served as f64 / WINDOW.as_secs_f64(),
@@ -56,7 +71,7 @@ impl AdmissionState {
                 bytes: row.last.bytes / requests,
             }
         };
-        draft(&traffic, &self.active_policy.load().policy)
+        draft(&traffic, policy)
     }
 }
 
@@ -69,7 +84,7 @@ fn draft(traffic: &Traffic, policy: &Policy) -> Result<Value, String> {
         let rpc = traffic.rpc.name();
         return Err(format!("these requests have no common prefix, so a rule would limit every {rpc} of this client"));
     }
-    if let Some(rule) = protecting_rule(traffic, policy)? {
+    if let Some(rule) = traffic.clients()?.iter().find_map(|client| protecting_rule(traffic, client, policy)) {
         return Err(format!(
             "rule {} protects this traffic or a part of it from limits; limiting it could stop heartbeats, elections or \
              other vital requests",
@@ -196,18 +211,17 @@ fn subject(client: &str) -> Result<String, String> {
 ///
 /// A draft matches all keys under its prefix. So this tries a single key and a list, under that prefix and under each
 /// longer prefix that a rule names.
-fn protecting_rule<'a>(traffic: &Traffic, policy: &'a Policy) -> Result<Option<&'a Rule>, String> {
-    let client = Client::default().with(&traffic.client)?;
+fn protecting_rule<'a>(traffic: &Traffic, client: &Client, policy: &'a Policy) -> Option<&'a Rule> {
     let named = policy.rules.iter().flat_map(|rule| rule.matches.keys.iter().chain(&rule.matches.touching));
     let longer = named.map(String::as_bytes).filter(|named| named.starts_with(&traffic.prefix));
     for start in std::iter::once(&traffic.prefix[..]).chain(longer) {
         for keys in [[KeyRange::Key(start.to_vec().into())], [prefix::range(start)]] {
             let keys = if traffic.rpc.names_keys() { &keys[..] } else { &[] };
-            let request = Request { keys, ..Request::new(&client, traffic.rpc) };
+            let request = Request { keys, ..Request::new(client, traffic.rpc) };
             let cost = Cost::predict(&request, None);
             for rule in policy.rules.iter().filter(|rule| rule.matches.holds(&request, &cost)) {
                 if protects(rule, policy) {
-                    return Ok(Some(rule));
+                    return Some(rule);
                 }
                 // A rule in Shadow mode does not end the search.
                 if rule.mode == Mode::Enforce {
@@ -216,7 +230,7 @@ fn protecting_rule<'a>(traffic: &Traffic, policy: &'a Policy) -> Result<Option<&
             }
         }
     }
-    Ok(None)
+    None
 }
 
 /// Returns true if a rule's level is exempt, or if the rule singles out clients or keys and does not limit them.
@@ -227,14 +241,26 @@ fn protects(rule: &Rule, policy: &Policy) -> bool {
     policy.level(rule.level).exempt || is_unlimited && (names_clients || names_keys)
 }
 
-/// Returns the rule that applies to the traffic now.
+/// Returns the rule that applies to the traffic now. Fails if there are several, because a draft can keep the limits of
+/// only one.
 fn present_rule<'a>(traffic: &Traffic, policy: &'a Policy) -> Result<&'a Rule, String> {
-    let client = Client::default().with(&traffic.client)?;
     let keys = [prefix::range(&traffic.prefix)];
-    let request = Request { keys: &keys, bytes: traffic.bytes, ..Request::new(&client, traffic.rpc) };
-    let object_bytes = traffic.bytes / traffic.objects.max(1);
-    let cost = Cost::predict(&request, Some(ExpectedObjects { objects: traffic.objects, object_bytes }));
-    Ok(policy.rule(policy.classify(&request, &cost).rule))
+    let expected = ExpectedObjects { objects: traffic.objects, object_bytes: traffic.bytes / traffic.objects.max(1) };
+    let rule_of = |client| {
+        let request = Request { keys: &keys, bytes: traffic.bytes, ..Request::new(client, traffic.rpc) };
+        policy.classify(&request, &Cost::predict(&request, Some(expected))).rule
+    };
+    let clients = traffic.clients()?;
+    let rules: BTreeSet<_> = clients.iter().map(rule_of).collect();
+    let mut rules = rules.into_iter().map(|rule| policy.rule(rule));
+    let rule = rules.next().expect("there is a client");
+    match rules.next() {
+        None => Ok(rule),
+        Some(other) => Err(format!(
+            "clients of this name fall under the rules {} and {}, and one draft cannot keep the limits of both",
+            rule.name, other.name
+        )),
+    }
 }
 
 /// Returns a precedence before that of all rules of the file, or the lowest that is free.
@@ -258,7 +284,7 @@ mod tests {
 
     fn traffic(client: &str, prefix: &[u8], rpc: Rpc) -> Traffic {
         let (client, prefix) = (client.to_owned(), prefix.to_vec());
-        Traffic { client, prefix, rpc, requests_per_second: 9.0, objects: 1, bytes: 100 }
+        Traffic { client, recorded: HashSet::new(), prefix, rpc, requests_per_second: 9.0, objects: 1, bytes: 100 }
     }
 
     /// Returns the name of the first rule of the file that matches a request for all keys under a prefix.
@@ -390,5 +416,21 @@ mod tests {
         let draft = |rpc| draft(&traffic("ip=10.0.0.1", b"", rpc), &Policy::builtin());
         assert!(draft(Rpc::Put).is_err_and(|reason| reason.contains("every Put of this client")));
         assert!(draft(Rpc::LeaseGrant).is_ok(), "the method has no keys");
+    }
+
+    #[test]
+    fn a_draft_knows_the_rules_that_match_a_client_by_its_other_attributes() {
+        let text = "apiVersion: forebay.dev/v1beta1\nkind: TrafficPolicy\nspec:\n  mode: Enforce\n  flowRules:
+    - {name: small, matchingPrecedence: 50, match: {subjects: [ip=10.0.0.1]}, limits: {requestBytes: 1KiB}}
+    - {name: vital, matchingPrecedence: 60, match: {subjects: [ip=10.0.0.2]}}";
+        let policy = file::load(text).expect("a good file").policy;
+        let draft = |addresses: &[&str]| {
+            let alice = |address: &&str| Client::default().with("user=alice").unwrap().with(address).unwrap();
+            let recorded = addresses.iter().map(alice).collect();
+            draft(&Traffic { recorded, ..traffic("user=alice", b"/a/", Rpc::Put) }, &policy)
+        };
+        assert!(draft(&["ip=10.0.0.1"]).unwrap()["rule"].as_str().unwrap().contains("requestBytes: 1KiB"));
+        assert!(draft(&["ip=10.0.0.1", "ip=10.0.0.2"]).unwrap_err().starts_with("rule vital protects"));
+        assert!(draft(&["ip=10.0.0.1", "ip=10.0.0.3"]).unwrap_err().contains("the rules small and forebay-catch-all"));
     }
 }

@@ -11,7 +11,7 @@ mod open_streams;
 
 use std::{
     cell::Cell,
-    collections::VecDeque,
+    collections::{HashSet, VecDeque},
     mem,
     sync::{
         Arc,
@@ -22,7 +22,7 @@ use std::{
 };
 
 use foldhash::quality::RandomState;
-use forebay_policies::{ActualCost, Recording};
+use forebay_policies::{ActualCost, Client, Recording};
 use parking_lot::Mutex;
 
 pub(crate) use self::chunk::{TrafficEntry, TrafficOutcome};
@@ -131,6 +131,17 @@ impl TrafficRecorder {
     pub(crate) fn covered(&self, now: Instant) -> Duration {
         let now = self.since_start(now);
         now - self.full.lock().since(now)
+    }
+
+    /// The recorded clients that `is_wanted` accepts, with all their attributes.
+    pub(crate) fn clients(&self, is_wanted: impl Fn(&Client) -> bool) -> HashSet<Client> {
+        let mut found = HashSet::new();
+        let mut add = |client: &Client| found.extend(is_wanted(client).then(|| client.clone()));
+        self.open.iter().for_each(|chunk| chunk.lock().clients().iter().for_each(&mut add));
+        let full = self.full.lock().chunks.clone();
+        full.iter().flat_map(|chunk| chunk.clients()).for_each(&mut add);
+        self.streams.lock().clients().for_each(add);
+        found
     }
 
     /// The requests of the covered time.

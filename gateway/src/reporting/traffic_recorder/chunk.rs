@@ -87,6 +87,11 @@ impl Chunk {
         self.events.len() + self.shapes.len() + self.client_bytes + self.key_list_bytes + indices
     }
 
+    /// The clients of the chunk's requests.
+    pub(super) fn clients(&self) -> &[Client] {
+        &self.clients
+    }
+
     /// Frees what is needed only to add events.
     pub(super) fn seal(&mut self) {
         (self.shape_index, self.client_index) = Default::default();

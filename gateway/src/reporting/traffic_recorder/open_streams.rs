@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use foldhash::HashMap;
 use forebay_policies::{
-    ActualCost, Recording,
+    ActualCost, Client, Recording,
     recording::{RecordedOutcome, RecordedRequest, RequestShape},
 };
 use smallvec::SmallVec;
@@ -41,6 +41,11 @@ impl OpenStreams {
     /// The memory of all recorded streams.
     pub(super) fn bytes(&self) -> usize {
         self.streams.len() * STREAM_BYTES
+    }
+
+    /// The client of each recorded stream.
+    pub(super) fn clients(&self) -> impl Iterator<Item = &Client> {
+        self.streams.values().map(|stream| &stream.shape.client)
     }
 
     pub(super) fn insert(&mut self, stream: Box<OpenStream>) -> StreamId {
