@@ -161,10 +161,11 @@ async fn exchange(
         _ => None,
     });
     // A key without a lease was copied from another cluster, and would keep its share for ever.
-    let gateways = listed.unwrap_or_default().into_iter().filter(|kv| kv.lease != 0).map(|kv| {
-        let name = String::from_utf8_lossy(&kv.key[folder.len().min(kv.key.len())..]).into_owned();
+    let gateways = listed.unwrap_or_default().into_iter().filter(|kv| kv.lease != 0).filter_map(|kv| {
+        // The folder of the policy `prod` also contains that of `prod/eu`.
+        let name = kv.key.get(folder.len()..).filter(|name| !name.contains(&b'/'))?;
         // A gateway whose value cannot be read has no demand.
-        (name, serde_json::from_slice(&kv.value).unwrap_or_default())
+        Some((String::from_utf8_lossy(name).into_owned(), serde_json::from_slice(&kv.value).unwrap_or_default()))
     });
     Ok(gateways.collect())
 }
