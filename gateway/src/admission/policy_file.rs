@@ -24,6 +24,8 @@ pub struct PolicyFile {
     options: PolicyOptions,
     /// The text at the last read, or why that failed.
     text: Option<Result<String, String>>,
+    /// The text from which the active policy was loaded.
+    active_text: Option<Result<String, String>>,
 }
 
 /// The settings of the process that apply to each policy that it loads.
@@ -68,13 +70,14 @@ fn list(problems: &[Problem]) -> String {
 impl PolicyFile {
     /// Creates a policy file that is not read yet.
     pub fn new(path: PathBuf, options: PolicyOptions) -> PolicyFile {
-        PolicyFile { path, options, text: None }
+        PolicyFile { path, options, text: None, active_text: None }
     }
 
     /// Reads and checks the policy.
     pub fn load(&mut self) -> Result<Policy, PolicyError> {
         let text = read(&self.path);
         self.text = Some(comparable(&text));
+        self.active_text.clone_from(&self.text);
         parse(&self.path, text, &self.options)
     }
 
@@ -168,7 +171,11 @@ impl Admission {
                 let previous = self.0.active_policy.load_full();
                 warn_if_renamed(&previous.policy, &policy);
                 warn_of_moved_namespaces(&previous.policy, &policy);
-                self.set_policy(policy);
+                // A file that was only missing or broken for a while must not undo the modes that an operator has set.
+                if file.active_text != file.text {
+                    file.active_text.clone_from(&file.text);
+                    self.set_policy(policy);
+                }
                 metrics.policy_reloads.with_label_values(&["loaded"]).inc();
                 metrics.policy_is_current.set(1);
             }

@@ -48,3 +48,23 @@ async fn a_new_policy_keeps_what_a_client_has_used_and_a_higher_rate_applies_at_
     setup.gateway.admission().set_policy(limited("10/s"));
     assert!(passes().await);
 }
+
+#[tokio::test]
+async fn a_mode_that_an_operator_has_set_stays_until_the_file_has_another_text() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("policy.yaml");
+    let text = format!("apiVersion: forebay.dev/v1alpha1\nkind: TrafficPolicy\nspec:\n{FIVE_A_SECOND}");
+    std::fs::write(&path, &text).unwrap();
+    let mut file = PolicyFile::new(path.clone(), Default::default());
+    let loaded = file.load().unwrap();
+    let setup = Setup::new(Store::default(), loaded.with_mode("five", forebay_policies::Mode::Shadow).unwrap());
+    for (text, is_enforced) in [(text.clone(), false), (text + "# Changed.\n", true)] {
+        std::fs::remove_file(&path).unwrap();
+        setup.gateway.admission().reload_if_changed(&mut file).await;
+        std::fs::write(&path, text).unwrap();
+        setup.gateway.admission().reload_if_changed(&mut file).await;
+        assert_eq!(setup.metric("forebay_admission_policy_is_current"), 1.0);
+        let answers = join_all((0..50).map(|_| setup.call(from("10.0.0.1", get("a"))))).await;
+        assert_eq!(answers.iter().any(|answer| answer.status().0 == EXHAUSTED), is_enforced);
+    }
+}
