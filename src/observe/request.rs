@@ -10,6 +10,7 @@ use std::{
 use anyhow::Context as _;
 use bytes::{Buf as _, Bytes};
 use forebay_edge::{Body, dial, dns};
+use forebay_gateway::AdminToken;
 use forebay_gateway::upstream::{self, Io, PlainConnector};
 use futures::StreamExt as _;
 use http::{
@@ -152,7 +153,7 @@ fn is_closed(error: &hyper::Error) -> bool {
 /// Returns the value of the `Authorization` header, if `FOREBAY_ADMIN_TOKEN` is set.
 pub(crate) fn authorization() -> Option<String> {
     let token = std::env::var("FOREBAY_ADMIN_TOKEN").ok().filter(|token| !token.is_empty())?;
-    Some(format!("Bearer {}", token.trim()))
+    Some(format!("Bearer {}", AdminToken::secret_in(&token)))
 }
 
 fn failed(endpoint: &str, error: &str) -> Problem {

@@ -16,10 +16,16 @@ pub struct AdminToken {
 }
 
 impl AdminToken {
-    /// Reads a secret and removes the white space around it, such as a file's last line break. `None` if nothing is
-    /// left.
+    /// Returns the secret in a text, without the white space around it. Lines are joined, because a header cannot have
+    /// line breaks, and `openssl rand -base64` wraps its output.
+    pub fn secret_in(text: &str) -> String {
+        text.trim().replace(['\r', '\n'], "")
+    }
+
+    /// Reads the [secret in a text](AdminToken::secret_in). `None` if it is empty.
     pub fn new(text: &str) -> Option<AdminToken> {
-        let secret = text.trim().as_bytes();
+        let secret = AdminToken::secret_in(text);
+        let secret = secret.as_bytes();
         let hasher = RandomState::new();
         let hashed = hasher.hash_one(secret);
         (!secret.is_empty()).then(|| AdminToken { hasher, hashed, len: secret.len(), secret: secret.into() })
@@ -48,6 +54,7 @@ mod tests {
         let token = AdminToken::new(" s3cret\n").unwrap();
         assert!(token.is(b"s3cret"));
         assert!(!token.is(b"s3creT") && !token.is(b"") && !token.is(b"s3cret "));
+        assert!(AdminToken::new("s3\r\ncret\r\n").unwrap().is(b"s3cret"));
         assert!(AdminToken::new(" \n").is_none(), "nothing is no secret");
         assert!(!format!("{token:?}").contains("s3cret"));
     }
