@@ -49,6 +49,9 @@ pub enum ValueError {
     /// The values cannot be read now, but the same request may succeed later.
     #[error("{0}")]
     Unavailable(String),
+    /// The caller no longer wants the result.
+    #[error("the read was cancelled")]
+    Cancelled,
     /// Sorting by value would need too much memory.
     #[error("values of more than {0} bytes cannot be sorted; sort by another field, or set a limit")]
     TooLarge(usize),

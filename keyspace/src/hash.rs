@@ -72,7 +72,7 @@ impl Reader {
                 return Err(Error::FutureRev.into());
             }
             let upto = if revision == 0 { published.revision } else { revision };
-            let hash = hash(&published, compacted, upto, TombstoneRule::LiveOnly, &self.shared);
+            let hash = hash(&published, compacted, upto, TombstoneRule::LiveOnly, &self.shared, &|| true);
             if self.shared.compacted() == compacted {
                 return Ok((hash?, published.revision));
             }
@@ -113,7 +113,14 @@ impl HashJob {
     /// for a million versions, so do not call it on the apply thread. It fails if a value cannot be read from the db
     /// file.
     pub fn run(self) -> Result<RevisionHash, ValueError> {
-        let hash = hash(&self.published, self.compacted, self.revision, TombstoneRule::Tombstones, &self.shared)?;
+        self.run_while(&|| true)
+    }
+
+    /// Does the same as [`HashJob::run`], but gives up once `is_wanted` returns false. Reading all cold values may take
+    /// minutes.
+    pub fn run_while(self, is_wanted: &dyn Fn() -> bool) -> Result<RevisionHash, ValueError> {
+        let HashJob { published, compacted, revision, shared, .. } = &self;
+        let hash = hash(published, *compacted, *revision, TombstoneRule::Tombstones, shared, is_wanted)?;
         let mut hashes = self.shared.hashes.lock();
         let index = hashes.partition_point(|kept| kept.revision < hash.revision);
         hashes.insert(index, hash);
@@ -129,6 +136,7 @@ fn hash(
     revision: i64,
     keep: TombstoneRule,
     shared: &SharedKeyspace,
+    is_wanted: &dyn Fn() -> bool,
 ) -> Result<RevisionHash, ValueError> {
     let scope = HashScope { published, compacted, revision };
     let mut count = 0;
@@ -138,7 +146,7 @@ fn hash(
         let (mut crc, mut from) = (crc32c::crc32c(b"key"), Some(Revision::default()));
         while let Some(start) = from {
             let (entries, next) = scope.sorted(start, capacity, with_doomed);
-            (crc, from) = (append(crc, entries, shared)?, next);
+            (crc, from) = (append(crc, entries, shared, is_wanted)?, next);
         }
         Ok::<_, ValueError>(crc)
     };
@@ -217,7 +225,12 @@ impl HashScope<'_> {
 }
 
 /// Continues a checksum with these entries.
-fn append(mut crc: u32, mut entries: Vec<Entry>, shared: &SharedKeyspace) -> Result<u32, ValueError> {
+fn append(
+    mut crc: u32,
+    mut entries: Vec<Entry>,
+    shared: &SharedKeyspace,
+    is_wanted: &dyn Fn() -> bool,
+) -> Result<u32, ValueError> {
     // A hash over the disk may take minutes. Meanwhile it must not hold values that have to leave memory.
     let stored = shared.cold.upto();
     for version in entries.iter_mut().filter(|(at, _)| at.main <= stored).filter_map(|(_, version)| version.as_mut()) {
@@ -229,6 +242,9 @@ fn append(mut crc: u32, mut entries: Vec<Entry>, shared: &SharedKeyspace) -> Res
     let cold = shared.cold.values();
     let mut entries = entries.into_iter();
     while entries.len() > 0 {
+        if !is_wanted() {
+            return Err(ValueError::Cancelled);
+        }
         // A group has a limited size, because its cold values are in memory until they are hashed.
         let (mut group, mut bytes) = (Vec::new(), 0);
         while bytes < GROUP_BYTES_MAX

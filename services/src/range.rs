@@ -35,7 +35,9 @@ use forebay_edge::{
     listener::{MemoryExhausted, MemoryPermit, RequestMemory},
 };
 
-pub use self::evaluation::{TxnResultPermit, blocking_keys, evaluate_blocking, finish_txn, txn_blocking_keys};
+pub use self::evaluation::{
+    TxnResultPermit, blocking_keys, evaluate_blocking, finish_txn, sort_blocking, txn_blocking_keys,
+};
 use crate::{
     disk_threads::{self, DiskWork},
     unread::end_if_unread,
@@ -67,19 +69,18 @@ pub async fn load_at_once(
         return Ok(result);
     }
     let (reader, memory, is_unsorted) = (reader.clone(), memory.of_request(), result.is_unsorted());
-    let load = move || {
+    let load = move |is_wanted: &dyn Fn() -> bool| {
         check_memory(len)?;
         let Ok(permit) = memory.try_hold(if is_unsorted { 0 } else { len }) else { return Ok((result, None)) };
-        result.load().map_err(value_error_status)?;
+        result.sort(is_wanted).and_then(|()| result.load()).map_err(value_error_status)?;
         if !is_unsorted {
             reader.keep(&result.kvs);
         }
         Ok((result, Some(permit)))
     };
     let loaded: Result<_, Status> = match is_unsorted {
-        // Values take far more memory than keys, so this counts as the largest range.
-        true => evaluate_blocking(u64::MAX, load).await.map_err(|_| Error::Stopped)?,
-        false => disk_threads::spawn(load).await.map_err(|_| Error::Stopped)?,
+        true => sort_blocking(load).await.map_err(|_| Error::Stopped)?,
+        false => disk_threads::spawn(|| load(&|| true)).await.map_err(|_| Error::Stopped)?,
     };
     loaded.map(|(result, _until_now)| result)
 }
@@ -207,6 +208,10 @@ impl RangeBody {
         let loading = self.loading.as_mut().expect("it was set above");
         let loaded = ready!(loading.poll_unpin(cx));
         self.loading = None;
+        if matches!(loaded, Ok(Err(ValueError::Compacted(_)))) {
+            // The client only sees a message that is cut off.
+            tracing::warn!("ended a slow list, because a compaction has removed a value of it; list in pages");
+        }
         let piece = loaded.map_err(|_| Error::Stopped)?.map_err(value_error_status)?;
         let is_last = self.kvs.len() == 0;
         let len = self.head.len() + piece.iter().map(|version| version.field_len(self.form)).sum::<usize>();
@@ -236,6 +241,7 @@ pub fn value_error_status(error: ValueError) -> Status {
         ValueError::Unreadable(_) => Status::data_loss(text),
         // The client's next request gets a newer state.
         ValueError::Compacted(_) | ValueError::Unavailable(_) => Status::unavailable(text),
+        ValueError::Cancelled => Status::cancelled(text),
         ValueError::TooLarge(_) | ValueError::NoMemory { .. } => Status::resource_exhausted(text),
     }
 }
@@ -342,9 +348,17 @@ async fn load(mut chunk: RangeChunk, permit: &MemoryPermit) -> Result<RangeChunk
 
 #[cfg(test)]
 mod tests {
+    use std::sync::{
+        Arc, Mutex,
+        atomic::{AtomicUsize, Ordering::SeqCst},
+        mpsc,
+    };
+
     use forebay_keyspace::{
-        Keyspace,
+        Keyspace, Revision,
+        cold::{OnRecord, PinnedRecords, ValueStore},
         eval::{self, RangeChunks},
+        evict::{Evictor, KeptValues},
         mirror::{Mirror, MirrorLoader, Ranges, WindowLimits},
     };
     use forebay_proto::etcdserverpb::RangeStreamResponse;
@@ -374,6 +388,56 @@ mod tests {
         all.encode(&BASE, &mut whole);
         RangeResponse::decode(whole).unwrap().kvs.iter().for_each(|kv| load.add(kv).unwrap());
         Mirror::new(load, WindowLimits { bytes: 0, revisions: 0 }, 0).unwrap()
+    }
+
+    /// A db file in which each read waits for a message, or until the sender is gone.
+    #[derive(Clone, Debug)]
+    struct SlowFile(Arc<(Vec<Version>, AtomicUsize, Mutex<mpsc::Receiver<()>>)>);
+
+    impl ValueStore for SlowFile {
+        fn pin(&self) -> Arc<dyn PinnedRecords> {
+            Arc::new(self.clone())
+        }
+    }
+
+    impl PinnedRecords for SlowFile {
+        fn read(&self, revisions: &[Revision], found: &mut OnRecord<'_>) -> Result<(), ValueError> {
+            let (versions, reads, gate) = &*self.0;
+            reads.fetch_add(1, SeqCst);
+            let _ = gate.lock().unwrap().recv();
+            for (index, revision) in revisions.iter().enumerate() {
+                found(index, versions[revision.sub as usize].record()).unwrap();
+            }
+            Ok(())
+        }
+    }
+
+    #[tokio::test]
+    async fn a_sort_by_cold_values_ends_when_its_client_has_gone() {
+        let keyspace = keyspace(80, 100_000);
+        let reader = keyspace.reader();
+        let range = |request| reader.evaluate(|snapshot| eval::range(snapshot, &request)).unwrap();
+        let (open, gate) = mpsc::channel();
+        let file = SlowFile(Arc::new((range(everything()).kvs, AtomicUsize::new(0), Mutex::new(gate))));
+        keyspace.set_store(Arc::new(file.clone()));
+        let mut evictor = Evictor::new(reader.clone(), KeptValues { shorter_than: 1, of_keys: |_| false });
+        evictor.measure();
+        assert!(evictor.evict(u64::MAX, 2) > 7_000_000);
+        let by_value = RangeRequest { sort_order: 1, sort_target: 4, limit: 1, ..everything() };
+        let memory = RequestMemory::default();
+        let sort = || load_at_once(&reader, range(by_value.clone()), &memory, |_| Ok(()));
+        let reads = || file.0.1.load(SeqCst);
+        let first_read = async {
+            while reads() == 0 {
+                tokio::time::sleep(Duration::from_millis(1)).await;
+            }
+        };
+        tokio::select! {
+            _ = sort() => panic!("the disk has not answered"),
+            () = first_read => drop(open),
+        }
+        assert_eq!(sort().await.unwrap().kvs.len(), 1);
+        assert_eq!(reads(), 1 + 8, "a whole sort reads 8 times");
     }
 
     fn everything() -> RangeRequest {

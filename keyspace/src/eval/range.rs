@@ -160,10 +160,18 @@ const SORTED_BYTES_MAX: usize = 64 << 20;
 
 impl ValueOrder {
     /// Loads the values, and returns the first versions in this order, up to the limit.
-    pub(super) fn apply(self, kvs: Vec<Version>, cold: &ColdValues) -> Result<Vec<Version>, ValueError> {
+    pub(super) fn apply(
+        self,
+        kvs: Vec<Version>,
+        cold: &ColdValues,
+        is_wanted: &dyn Fn() -> bool,
+    ) -> Result<Vec<Version>, ValueError> {
         let (mut kvs, mut sorted, mut bytes) = (kvs.into_iter(), Vec::new(), 0);
         let bytes_max = SORTED_BYTES_MAX.min(cold.load_max());
         while kvs.len() > 0 {
+            if !is_wanted() {
+                return Err(ValueError::Cancelled);
+            }
             let (start, mut loaded) = (sorted.len(), 0);
             while loaded < LOADED_BYTES
                 && let Some(version) = kvs.next()

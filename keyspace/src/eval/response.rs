@@ -41,12 +41,18 @@ pub trait Response {
     /// Returns true if [`Response::load`] must run before the result is written.
     fn is_cold(&self) -> bool;
 
-    /// Returns true if the length is not known before [`Response::load`].
+    /// Returns true if the length is not known before [`Response::sort`].
     fn is_unsorted(&self) -> bool {
         false
     }
 
-    /// Loads the values that are not in memory. Waits for the disk.
+    /// Sorts the ranges that are ordered by cold values. That may read the whole db file, so it gives up once
+    /// `is_wanted` returns false.
+    fn sort(&mut self, _is_wanted: &dyn Fn() -> bool) -> Result<(), ValueError> {
+        Ok(())
+    }
+
+    /// Sorts, and loads the values that are not in memory. Waits for the disk.
     fn load(&mut self) -> Result<(), ValueError>;
 
     /// The length of the message without the header.
@@ -123,20 +129,21 @@ impl Response for RangeResult {
         self.unsorted.is_some()
     }
 
-    fn load(&mut self) -> Result<(), ValueError> {
+    fn sort(&mut self, is_wanted: &dyn Fn() -> bool) -> Result<(), ValueError> {
+        let Some(order) = self.unsorted.take() else { return Ok(()) };
         let Some(cold) = self.cold.take() else { return Ok(()) };
-        match self.unsorted.take() {
-            Some(order) => {
-                self.kvs = order.apply(std::mem::take(&mut self.kvs), &cold)?;
-                if self.form != RecordForm::Full {
-                    // The values were needed only for the order.
-                    let with_value = self.kvs.iter_mut().filter(|version| version.value_len() >= COLD_LEN_MIN);
-                    with_value.for_each(|version| *version = version.without_value());
-                }
-            }
-            None => cold.load(&mut self.kvs)?,
+        self.kvs = order.apply(std::mem::take(&mut self.kvs), &cold, is_wanted)?;
+        if self.form != RecordForm::Full {
+            // The values were needed only for the order.
+            let with_value = self.kvs.iter_mut().filter(|version| version.value_len() >= COLD_LEN_MIN);
+            with_value.for_each(|version| *version = version.without_value());
         }
         Ok(())
+    }
+
+    fn load(&mut self) -> Result<(), ValueError> {
+        self.sort(&|| true)?;
+        self.cold.take().map_or(Ok(()), |cold| cold.load(&mut self.kvs))
     }
 
     fn body_len(&self) -> usize {
@@ -215,6 +222,14 @@ impl Response for TxnResult {
             OpResult::Range(range) => range.is_unsorted(),
             OpResult::Txn(txn) => txn.is_unsorted(),
             OpResult::Put(_) | OpResult::DeleteRange(_) | OpResult::Nothing => false,
+        })
+    }
+
+    fn sort(&mut self, is_wanted: &dyn Fn() -> bool) -> Result<(), ValueError> {
+        self.responses.iter_mut().try_for_each(|op| match op {
+            OpResult::Range(range) => range.sort(is_wanted),
+            OpResult::Txn(txn) => txn.sort(is_wanted),
+            OpResult::Put(_) | OpResult::DeleteRange(_) | OpResult::Nothing => Ok(()),
         })
     }
 

@@ -6,7 +6,9 @@
 
 use std::{fs, path::Path};
 
-use forebay_keyspace::{CompactStep, Keyspace, Put, Restore, Revision, RevisionHash, Version, WriteTxn};
+use forebay_keyspace::{
+    CompactStep, Keyspace, Put, Restore, Revision, RevisionHash, Version, WriteTxn, cold::ValueError,
+};
 use forebay_proto::KeyRange;
 
 fn number(field: Option<&str>) -> i64 {
@@ -71,6 +73,20 @@ fn hashes_are_those_of_a_real_etcd() {
     for seed in 1..=3 {
         replay(&testdata.join(format!("hash-{seed}.txt")));
     }
+}
+
+#[test]
+fn a_hash_that_is_given_up_is_not_stored_and_lets_the_compaction_go_on() {
+    let mut keyspace = Keyspace::new();
+    for _ in 0..3 {
+        write(&mut keyspace.write(), "put a 2000000 0");
+    }
+    let asked = std::cell::Cell::new(0);
+    let hashed = keyspace.compact(4).unwrap().unwrap().run_while(&|| asked.replace(asked.get() + 1) == 0);
+    assert_eq!((hashed, asked.get()), (Err(ValueError::Cancelled), 2));
+    assert_eq!(keyspace.reader().hashes(), []);
+    keyspace.publish();
+    assert!((0..10).any(|_| matches!(keyspace.compact_step(7), CompactStep::Finished(..))));
 }
 
 #[test]

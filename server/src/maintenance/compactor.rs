@@ -17,7 +17,7 @@ use std::{
     time::{Duration, Instant, SystemTime, UNIX_EPOCH},
 };
 
-use forebay_keyspace::{CompactStep, HashJob, Keyspace, Version};
+use forebay_keyspace::{CompactStep, HashJob, Keyspace, Version, cold::ValueError};
 use forebay_storage::{
     failpoint::{Point, reach},
     schema,
@@ -229,7 +229,9 @@ impl Compaction {
 
     fn begin(&mut self) -> Option<RunningCompaction> {
         let CompactionRequest { revision, hash, done } = self.waiting.pop_front()?;
-        if let Some(Err(error)) = hash.map(HashJob::run) {
+        if let Some(Err(error)) = hash.map(|hash| hash.run_while(&|| !self.backend.is_stopping()))
+            && error != ValueError::Cancelled
+        {
             tracing::error!(%error, revision, "cannot hash the keys for a comparison with other members");
         }
         Some(RunningCompaction {

@@ -136,8 +136,7 @@ where
     if result.is_unsorted() {
         // The size includes all values of the ranges. Which values remain is known only after sorting.
         member.memory().check_response(result.encoded_len(&header)).map_err(|error| effect.status(error))?;
-        let load = move || result.load().map(|()| result);
-        result = range::evaluate_blocking(u64::MAX, load)
+        result = range::sort_blocking(move |is_wanted| result.sort(is_wanted).map(|()| result))
             .await
             .map_err(task_failed)?
             .map_err(|error| effect.status(error))?;

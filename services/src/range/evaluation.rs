@@ -1,6 +1,6 @@
 //! Decides on which thread a range is evaluated, and how many large ones are evaluated at a time.
 
-use std::sync::LazyLock;
+use std::sync::{Arc, LazyLock};
 
 use bytes::Bytes;
 use forebay_keyspace::{
@@ -149,6 +149,17 @@ pub async fn evaluate_blocking<T: Send + 'static>(
     OF_READS.evaluate(keys, evaluate).await
 }
 
+/// Sorts by cold values in its turn. `sort` gets a function that returns false once this future is dropped, so that a
+/// client that has gone away does not keep the turn.
+pub async fn sort_blocking<T: Send + 'static>(
+    sort: impl FnOnce(&dyn Fn() -> bool) -> T + Send + 'static,
+) -> Result<T, JoinError> {
+    let caller = Arc::new(());
+    let waiting = Arc::downgrade(&caller);
+    // Values take far more memory than keys, so this counts as the largest range.
+    evaluate_blocking(u64::MAX, move || sort(&|| waiting.strong_count() > 0)).await
+}
+
 /// Long evaluations that take turns.
 ///
 /// At most half of the processors do this work at a time, so that small requests are still served while many clients
@@ -209,10 +220,7 @@ fn share(keys: u64, processors: usize) -> u32 {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::{
-        Arc,
-        atomic::{AtomicUsize, Ordering::SeqCst},
-    };
+    use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 
     use forebay_keyspace::Keyspace;
     use forebay_proto::etcdserverpb::{Compare, RequestOp, request_op::Request};
