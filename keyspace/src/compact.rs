@@ -183,6 +183,6 @@ mod tests {
         keyspace.publish();
         let reader = keyspace.reader();
         assert_eq!(reader.hash(0).unwrap().0.revision, 0);
-        assert_eq!(reader.fresh_hash(0).unwrap().0.revision, reader.revision());
+        assert_eq!(reader.fresh_hash(0, &|| true).unwrap().0.revision, reader.revision());
     }
 }

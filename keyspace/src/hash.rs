@@ -52,16 +52,21 @@ impl Reader {
     ///
     /// If the hash of a compaction at revision 0 is stored, it is returned for `revision` 0, as in etcd.
     pub fn hash(&self, revision: i64) -> Result<(RevisionHash, i64), ReadError> {
+        self.hash_while(revision, &|| true)
+    }
+
+    /// Does the same as [`Reader::hash`], but gives up once `is_wanted` returns false.
+    pub fn hash_while(&self, revision: i64, is_wanted: &dyn Fn() -> bool) -> Result<(RevisionHash, i64), ReadError> {
         if let Some(kept) = self.shared.hashes.lock().iter().find(|hash| hash.revision == revision) {
             return Ok((*kept, self.revision()));
         }
-        self.fresh_hash(revision)
+        self.fresh_hash(revision, is_wanted)
     }
 
-    /// Computes the same hash as [`Reader::hash`], but never returns a stored compaction hash.
+    /// Computes the same hash as [`Reader::hash_while`], but never returns a stored compaction hash.
     ///
     /// A compaction makes it start again. It gives up as compacted, because it may take longer than their interval.
-    pub fn fresh_hash(&self, revision: i64) -> Result<(RevisionHash, i64), ReadError> {
+    pub fn fresh_hash(&self, revision: i64, is_wanted: &dyn Fn() -> bool) -> Result<(RevisionHash, i64), ReadError> {
         const ATTEMPTS: usize = 5;
         for _ in 0..ATTEMPTS {
             let (published, compacted) = (self.shared.published(), self.shared.compacted());
@@ -72,7 +77,7 @@ impl Reader {
                 return Err(Error::FutureRev.into());
             }
             let upto = if revision == 0 { published.revision } else { revision };
-            let hash = hash(&published, compacted, upto, TombstoneRule::LiveOnly, &self.shared, &|| true);
+            let hash = hash(&published, compacted, upto, TombstoneRule::LiveOnly, &self.shared, is_wanted);
             if self.shared.compacted() == compacted {
                 return Ok((hash?, published.revision));
             }

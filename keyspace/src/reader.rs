@@ -67,9 +67,17 @@ impl Reader {
     ///
     /// Each repetition needs another compaction, so the loop ends.
     pub fn evaluate<T>(&self, evaluation: impl Fn(&Snapshot<'_>) -> Result<T, Error>) -> Result<T, Error> {
+        self.evaluate_while(&|| true, evaluation)
+    }
+
+    fn evaluate_while<T>(
+        &self,
+        is_wanted: &dyn Fn() -> bool,
+        evaluation: impl Fn(&Snapshot<'_>) -> Result<T, Error>,
+    ) -> Result<T, Error> {
         loop {
             let published = self.shared.published.load();
-            let snapshot = snapshot(&published, &self.shared);
+            let snapshot = snapshot(&published, &self.shared).while_wanted(is_wanted);
             let result = evaluation(&snapshot);
             if !snapshot.has_read_below(self.shared.compacted()) {
                 return result;
@@ -77,9 +85,14 @@ impl Reader {
         }
     }
 
-    /// Like [`Reader::evaluate`], for an evaluation that may load values. If that fails, the error says why.
-    pub fn evaluate_loading<T>(&self, evaluation: impl Fn(&Snapshot<'_>) -> Result<T, Error>) -> Result<T, ReadError> {
-        self.evaluate(|snapshot| Ok(snapshot.explain(evaluation(snapshot))))?
+    /// Like [`Reader::evaluate`], for an evaluation that may load values. If that fails, the error says why. It
+    /// gives up once `is_wanted` returns false, because a compare of a range may read the whole db file.
+    pub fn evaluate_loading<T>(
+        &self,
+        is_wanted: &dyn Fn() -> bool,
+        evaluation: impl Fn(&Snapshot<'_>) -> Result<T, Error>,
+    ) -> Result<T, ReadError> {
+        self.evaluate_while(is_wanted, |snapshot| Ok(snapshot.explain(evaluation(snapshot))))?
     }
 
     /// Measures a range before it is read at this revision. Zero and negative values mean the current revision.

@@ -35,7 +35,6 @@ pub(crate) enum SnapshotKind {
 }
 
 /// A state for evaluations: a published one, or the current state of a write txn.
-#[derive(Debug)]
 pub struct Snapshot<'s> {
     tree: &'s Tree,
     /// The last change that the snapshot sees.
@@ -49,6 +48,14 @@ pub struct Snapshot<'s> {
     failure: OnceCell<ValueError>,
     /// For a retained state: set once another db file has replaced the one with its values.
     replaced_file: Option<&'s OnceLock<ColdValues>>,
+    /// Once this returns false, no more values are loaded.
+    is_wanted: &'s dyn Fn() -> bool,
+}
+
+impl std::fmt::Debug for Snapshot<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Snapshot").field("position", &self.position).field("kind", &self.kind).finish_non_exhaustive()
+    }
 }
 
 impl<'s> Snapshot<'s> {
@@ -60,7 +67,22 @@ impl<'s> Snapshot<'s> {
         kind: SnapshotKind,
     ) -> Snapshot<'s> {
         let (position, lowest) = (Revision::end_of(revision), Cell::new(i64::MAX));
-        Snapshot { tree, position, compacted, shared, kind, lowest, failure: OnceCell::new(), replaced_file: None }
+        Snapshot {
+            tree,
+            position,
+            compacted,
+            shared,
+            kind,
+            lowest,
+            failure: OnceCell::new(),
+            replaced_file: None,
+            is_wanted: &|| true,
+        }
+    }
+
+    /// Makes [`Snapshot::load`] fail once `is_wanted` returns false.
+    pub(crate) fn while_wanted(self, is_wanted: &'s dyn Fn() -> bool) -> Snapshot<'s> {
+        Snapshot { is_wanted, ..self }
     }
 
     /// The state of a txn after the change at `position`. The caller makes sure that it reads nothing compacted.
@@ -93,6 +115,9 @@ impl<'s> Snapshot<'s> {
     /// txn.
     pub fn load(&self, versions: &mut [Version]) -> Result<(), Error> {
         let Some(values) = self.cold_values(&*versions, RecordForm::Full) else { return Ok(()) };
+        if !(self.is_wanted)() {
+            return Err(self.fail(ValueError::Cancelled));
+        }
         match (values.load(versions), self.kind) {
             (Ok(()), _) => Ok(()),
             (Err(error), SnapshotKind::Writing) => panic!("a txn needs a value that cannot be read: {error}"),

@@ -4,7 +4,7 @@
 //! Their number is fixed, because the allocator keeps about a megabyte for each thread that has loaded values. The
 //! runtime's own pool would start hundreds of threads under a flood of reads, and keep them while a few reads go on.
 
-use std::sync::LazyLock;
+use std::sync::{Arc, LazyLock};
 
 use forebay_edge::listener::MemoryPermit;
 use tokio::runtime::{Builder, Runtime};
@@ -34,6 +34,14 @@ pub fn spawn_for<T: Send + 'static>(permit: &MemoryPermit, work: impl FnOnce() -
         let _in_progress = in_progress;
         work()
     })
+}
+
+/// Returns a guard for a caller, and a function that returns true until the guard is dropped. With it, work on another
+/// thread can end when its client has gone.
+pub fn caller_guard() -> (impl Send + Sync, impl Fn() -> bool + Send + 'static) {
+    let guard = Arc::new(());
+    let caller = Arc::downgrade(&guard);
+    (guard, move || caller.strong_count() > 0)
 }
 
 #[cfg(test)]

@@ -364,7 +364,7 @@ mod tests {
     use forebay_proto::etcdserverpb::RangeStreamResponse;
     use http_body_util::BodyExt as _;
 
-    use forebay_proto::etcdserverpb::RangeRequest;
+    use forebay_proto::etcdserverpb::{Compare, RangeRequest, TxnRequest};
 
     use super::*;
 
@@ -413,7 +413,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_sort_by_cold_values_ends_when_its_client_has_gone() {
+    async fn a_sort_compare_or_hash_of_cold_values_ends_when_its_client_has_gone() {
         let keyspace = keyspace(80, 100_000);
         let reader = keyspace.reader();
         let range = |request| reader.evaluate(|snapshot| eval::range(snapshot, &request)).unwrap();
@@ -438,6 +438,13 @@ mod tests {
         }
         assert_eq!(sort().await.unwrap().kvs.len(), 1);
         assert_eq!(reads(), 1 + 8, "a whole sort reads 8 times");
+
+        let (key, range_end) = ("\0".into(), "\0".into());
+        let compare = vec![Compare { key, range_end, target: 3, result: 1, ..Compare::default() }];
+        let txn = TxnRequest { compare, ..TxnRequest::default() };
+        let compared = reader.evaluate_loading(&|| reads() < 12, |snapshot| eval::dry_run(snapshot, &txn));
+        assert_eq!((compared, reads()), (Err(ValueError::Cancelled.into()), 12));
+        assert_eq!((reader.hash_while(0, &|| reads() < 14), reads()), (Err(ValueError::Cancelled.into()), 14));
     }
 
     fn everything() -> RangeRequest {

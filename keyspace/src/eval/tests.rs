@@ -315,7 +315,7 @@ fn a_read_only_txn_ends_when_the_check_of_its_length_fails() {
     let check = |needed| if needed < 2500 { Ok(()) } else { Err(ValueError::NoMemory { needed, limit: 2500 }) };
     let read = |ranges| {
         let request = of(vec![range_op("a", 0); ranges]);
-        reader.evaluate_loading(|snapshot| txn_read_checked(snapshot, &request, check))
+        reader.evaluate_loading(&|| true, |snapshot| txn_read_checked(snapshot, &request, check))
     };
     assert_eq!(read(3).unwrap().responses.len(), 3);
     assert_matches!(read(100), Err(ReadError::Value(ValueError::NoMemory { needed: 3000..3200, .. })));

@@ -20,7 +20,7 @@ use tonic::Status;
 use crate::{
     auth::Caller,
     member::Member,
-    peer::{HashKvAnswer, HashKvQuery, PeerClient, PeerIdentity, id_text},
+    peer::{ClientError, HashKvAnswer, HashKvQuery, PeerClient, PeerIdentity, id_text},
     raft::Role,
 };
 
@@ -53,6 +53,9 @@ async fn fetch(
                     answer = answer.text(),
                     "a member returned no hash for this revision"
                 ),
+                Err(error @ ClientError::Timeout(_)) => {
+                    tracing::warn!(url, %error, "a member is too slow with its hash, so its data was not compared");
+                }
                 Err(error) => tracing::debug!(url, %error, "failed to ask a member for its hash"),
             }
         }
@@ -127,17 +130,23 @@ async fn wait_as_leader(member: &Member, interval: Duration) -> bool {
     }
 }
 
-async fn others(member: &Member, revision: i64) -> PeerHashes {
+/// Asks the other members for their hashes. They get `extra` time beyond that of a request.
+async fn others(member: &Member, revision: i64, extra: Duration) -> PeerHashes {
     let cluster_state = member.0.cluster.current();
     let peers = &member.0.peers;
-    fetch(peers.client(), peers.identity(), &cluster_state.members, revision, member.config().request_timeout()).await
+    fetch(peers.client(), peers.identity(), &cluster_state.members, revision, member.config().request_timeout() + extra)
+        .await
 }
 
 async fn check_now(member: &Member) -> Result<(), Status> {
     // After a compaction at revision 0, HashKV returns the stored hash of that compaction instead of a current one.
-    let own = || member.run_maintenance(|member| member.reader().fresh_hash(0).map_err(read_error_status));
+    let own = || {
+        member.run_maintenance(|member, is_wanted| member.reader().fresh_hash(0, is_wanted).map_err(read_error_status))
+    };
+    let began = tokio::time::Instant::now();
     let (before, _) = own().await?;
-    let answers = others(member, before.revision).await;
+    // A hash reads all cold values, and the other members may have slower disks.
+    let answers = others(member, before.revision, 4 * began.elapsed()).await;
     member.linearize(member.internal_deadline()).await?;
     let (after, revision) = own().await?;
     if let Some(corrupt) = find_corrupt(member.id(), &before, &after, revision, &answers) {
@@ -173,7 +182,7 @@ fn find_corrupt(
 async fn check_compactions(member: &Member, checked: i64) -> i64 {
     let kept = member.reader().hashes();
     for own in kept.iter().rev().filter(|own| own.revision > checked) {
-        let answers = others(member, own.revision).await;
+        let answers = others(member, own.revision, Duration::ZERO).await;
         match compare(member.id(), own, &answers) {
             Comparison::Same => return own.revision,
             Comparison::Unknown => {}

@@ -22,16 +22,18 @@ pub(crate) const SNAPSHOTS_MAX: usize = 16;
 
 impl Member {
     /// Runs work that scans the whole db file or keyspace, like [`Member::blocking`], but only a few at a time. So a
-    /// client with a thousand such requests cannot use up all threads and all memory.
+    /// client with a thousand such requests cannot use up all threads and all memory. `work` gets a function that returns
+    /// false once its caller has gone.
     pub(crate) async fn run_maintenance<T: Send + 'static>(
         &self,
-        work: impl FnOnce(&Member) -> Result<T, Status> + Send + 'static,
+        work: impl FnOnce(&Member, &dyn Fn() -> bool) -> Result<T, Status> + Send + 'static,
     ) -> Result<T, Status> {
         let permit = self.0.maintenance.clone().acquire_owned().await.expect("the semaphore is never closed");
+        let (_caller, is_wanted) = forebay_services::disk_threads::caller_guard();
         self.blocking(move |member| {
             // The permit is held here, because the caller may cancel the request before the work is done.
             let _permit = permit;
-            work(member)
+            work(member, &is_wanted)
         })
         .await
     }
@@ -40,7 +42,7 @@ impl Member {
     pub(crate) async fn defragment(&self) -> Result<(), Status> {
         let requested = Instant::now();
         let turn = self.0.defragmenting.clone().lock_owned().await;
-        self.run_maintenance(move |member| {
+        self.run_maintenance(move |member, _| {
             let _turn = turn;
             member.defragment_in_turn(requested)
         })
@@ -67,9 +69,12 @@ impl Member {
     }
 
     /// Returns the hash of the keyspace at a revision; 0 stands for the current one.
-    pub(crate) fn hash_kv(&self, revision: i64) -> Result<(RevisionHash, i64), Status> {
-        let _timer = self.0.metrics.hash_revision_seconds.start_timer();
-        self.0.reader.hash(revision).map_err(forebay_services::range::read_error_status)
+    pub(crate) async fn hash_kv(&self, revision: i64) -> Result<(RevisionHash, i64), Status> {
+        self.run_maintenance(move |member, is_wanted| {
+            let _timer = member.0.metrics.hash_revision_seconds.start_timer();
+            member.0.reader.hash_while(revision, is_wanted).map_err(forebay_services::range::read_error_status)
+        })
+        .await
     }
 
     /// Returns a permit to read a snapshot. Hold it until the snapshot is read.

@@ -106,7 +106,7 @@ async fn hash_kv(member: &Member, request: Request) -> Result<Response, ErrorRes
     }
     let query: HashKvQuery = serde_json::from_slice(&body(request).await?)
         .map_err(|_| (StatusCode::BAD_REQUEST, "error unmarshalling request".to_owned()))?;
-    let hashed = member.run_maintenance(move |member| member.hash_kv(query.revision)).await;
+    let hashed = member.hash_kv(query.revision).await;
     // etcd sends this error without the prefix `etcdserver: `.
     let store_text = |message: &str| message.trim_start_matches("etcdserver: ").to_owned();
     let (hashed, revision) = hashed.map_err(|status| (StatusCode::BAD_REQUEST, store_text(status.message())))?;

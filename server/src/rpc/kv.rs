@@ -312,14 +312,12 @@ async fn read(member: &Member, parts: &Parts, txn: TxnRequest, deadline: Deadlin
     member.auth().authorize(&caller, |rights| rights.txn(&txn, &member.0.lessor))?;
     let txn = Arc::new(txn);
     let (shared_member, shared_txn) = (member.clone(), txn.clone());
-    let evaluate = move || -> Result<TxnResult, ReadError> {
-        // This thread has the last reference once the call is given up.
-        let check = |len| match Arc::strong_count(&shared_txn) {
-            1 => Err(ValueError::Unavailable("the client has gone".to_owned())),
-            _ => shared_member.memory().check_response(len),
-        };
-        let result =
-            shared_member.reader().evaluate_loading(|snapshot| eval::txn_read_checked(snapshot, &shared_txn, check))?;
+    let evaluate = move |is_wanted: &dyn Fn() -> bool| -> Result<TxnResult, ReadError> {
+        let check =
+            |len| if is_wanted() { shared_member.memory().check_response(len) } else { Err(ValueError::Cancelled) };
+        let result = shared_member
+            .reader()
+            .evaluate_loading(is_wanted, |snapshot| eval::txn_read_checked(snapshot, &shared_txn, check))?;
         OperationCounts::txn(&shared_txn, &result).count(&shared_member.metrics().apply);
         Ok(result)
     };

@@ -126,13 +126,13 @@ pub(super) async fn defragment(member: &Member, request: Request) -> Result<Resp
 
 pub(super) async fn hash(member: &Member, request: Request) -> Result<Response, Status> {
     rights::unary::<HashRequest>(member, request).await?;
-    let hash = member.run_maintenance(|member| member.backend().hash()).await?;
+    let hash = member.run_maintenance(|member, _| member.backend().hash()).await?;
     Ok(grpc::reply_message(&HashResponse { header: Some(member.header()), hash }))
 }
 
 pub(super) async fn hash_kv(member: &Member, request: Request) -> Result<Response, Status> {
     let (_, query) = rights::unary::<HashKvRequest>(member, request).await?;
-    let (hashed, revision) = member.run_maintenance(move |member| member.hash_kv(query.revision)).await?;
+    let (hashed, revision) = member.hash_kv(query.revision).await?;
     Ok(grpc::reply_message(&HashKvResponse {
         header: Some(member.header_at(revision)),
         hash: hashed.hash,

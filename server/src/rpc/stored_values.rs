@@ -58,7 +58,9 @@ fn check_kept_memory(member: &Member, bytes: u64) -> Result<(), Status> {
 /// this member cannot read fails only the request; in apply, it stops the member.
 async fn read_cold_values(member: &Member, txn: &TxnRequest) -> Result<(), Status> {
     let (reader, owned) = (member.reader().clone(), txn.clone());
-    let dry_run = move || reader.evaluate_loading(|snapshot| eval::dry_run(snapshot, &owned));
+    let dry_run = move |is_wanted: &dyn Fn() -> bool| {
+        reader.evaluate_loading(is_wanted, |snapshot| eval::dry_run(snapshot, &owned))
+    };
     match off_thread(member, txn, None, dry_run).await? {
         Err(ReadError::Value(error)) => Err(range::value_error_status(error)),
         // Only apply decides about the request, because the state may change until then.
@@ -67,13 +69,15 @@ async fn read_cold_values(member: &Member, txn: &TxnRequest) -> Result<(), Statu
 }
 
 /// Runs the evaluation of a txn on another thread, because its parts together may take long even if each is quick.
-/// `keys` is from [`range::txn_blocking_keys`].
+/// `keys` is from [`range::txn_blocking_keys`]. `evaluate` gets a function that returns false once its caller has gone.
 pub(super) async fn off_thread<T: Send + 'static>(
     member: &Member,
     txn: &TxnRequest,
     keys: Option<u64>,
-    evaluate: impl FnOnce() -> T + Send + 'static,
+    evaluate: impl FnOnce(&dyn Fn() -> bool) -> T + Send + 'static,
 ) -> Result<T, Status> {
+    let (_caller, is_wanted) = disk_threads::caller_guard();
+    let evaluate = move || evaluate(&is_wanted);
     let evaluated = if keys.is_some() || eval::compares_value_ranges(txn) {
         range::evaluate_blocking(keys.unwrap_or(0), evaluate).await
     } else if member.reader().has_cold_values() && eval::depends_on_values(txn) {

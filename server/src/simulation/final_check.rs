@@ -28,7 +28,7 @@ impl World {
             }
             let leases = running.lessor.lock().list().len();
             assert_eq!(leases, model.leases.len(), "member {id:x} holds another number of leases");
-            hashes.push(running.reader.fresh_hash(0).expect("the current revision has a hash").0);
+            hashes.push(running.reader.fresh_hash(0, &|| true).expect("the current revision has a hash").0);
         }
         assert!(hashes.windows(2).all(|pair| pair[0] == pair[1]), "members have different hashes: {hashes:?}");
         assert!(model.leases.is_empty(), "leases that nobody keeps alive outlived their time: {:?}", model.leases);

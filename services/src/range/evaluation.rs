@@ -1,6 +1,6 @@
 //! Decides on which thread a range is evaluated, and how many large ones are evaluated at a time.
 
-use std::sync::{Arc, LazyLock};
+use std::sync::LazyLock;
 
 use bytes::Bytes;
 use forebay_keyspace::{
@@ -154,10 +154,9 @@ pub async fn evaluate_blocking<T: Send + 'static>(
 pub async fn sort_blocking<T: Send + 'static>(
     sort: impl FnOnce(&dyn Fn() -> bool) -> T + Send + 'static,
 ) -> Result<T, JoinError> {
-    let caller = Arc::new(());
-    let waiting = Arc::downgrade(&caller);
+    let (_caller, is_wanted) = crate::disk_threads::caller_guard();
     // Values take far more memory than keys, so this counts as the largest range.
-    evaluate_blocking(u64::MAX, move || sort(&|| waiting.strong_count() > 0)).await
+    evaluate_blocking(u64::MAX, move || sort(&is_wanted)).await
 }
 
 /// Long evaluations that take turns.
@@ -220,7 +219,10 @@ fn share(keys: u64, processors: usize) -> u32 {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
+    use std::sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering::SeqCst},
+    };
 
     use forebay_keyspace::Keyspace;
     use forebay_proto::etcdserverpb::{Compare, RequestOp, request_op::Request};
