@@ -10,7 +10,7 @@
 //! - Txns that only compare: etcd answers them locally. They are sent again with a range, which needs a quorum.
 //! - Other unary calls that any member may answer: the header gets the highest known revision.
 //! - Calls about one member: the header keeps that member's own revision.
-//! - Renewals of leases: as those other unary calls.
+//! - Renewals of leases, and Observe: as those other unary calls.
 //! - Watches that the mirror does not serve: see [`watch`].
 
 pub(crate) mod rollback_detector;
@@ -42,7 +42,7 @@ use crate::{
     },
     response::{
         self,
-        header::{header, raise_revision, read_header, with_revision},
+        header::{header, nested_header, raise_revision, read_header, with_revision},
         message_filter::{MessageFilter, StreamPart},
     },
 };
@@ -106,8 +106,10 @@ impl<S: Handler> Handler for MonotonicReadLayer<S> {
             }
             ResponseRevision::LocalStream(linearizable_request) => {
                 let (head, _) = call.request.into_parts();
-                inner.handle(framed(call.method, call.deadline, call.admitted, head, &linearizable_request)).await
+                let call = framed(call.method, call.deadline, call.admitted, head, &linearizable_request);
+                Ok(tracker.record_stream(*inner.handle(call).await?, before).into())
             }
+            ResponseRevision::PresentStream => Ok(tracker.record_stream(*inner.handle(call).await?, before).into()),
         }
     }
 }
@@ -123,6 +125,8 @@ pub(crate) struct RevisionTracker {
 enum ResponseRevision {
     /// The revision is current.
     Present,
+    /// Like `Present`, but the revision comes at the end of a stream.
+    PresentStream,
     /// The revision is that of a member that may lag. Contains the same request as a linearizable one.
     Local(Bytes),
     /// Like `Local`, for a txn that only compares. The linearizable request has a range whose result must be removed.
@@ -151,6 +155,7 @@ impl ResponseRevision {
                         ResponseRevision::LocalStream(linearizable_request)
                     }
                 }
+                _ if rpc == Rpc::RangeStream => ResponseRevision::PresentStream,
                 _ => ResponseRevision::Present,
             },
             (Rpc::Txn, _) if call.writes() => ResponseRevision::Present,
@@ -162,7 +167,7 @@ impl ResponseRevision {
                 _ => ResponseRevision::Present,
             },
             (Rpc::Put | Rpc::DeleteRange | Rpc::Compact, _) => ResponseRevision::Present,
-            (Rpc::LeaseKeepAlive, _) => ResponseRevision::Headers,
+            (Rpc::LeaseKeepAlive | Rpc::Observe, _) => ResponseRevision::Headers,
             (Rpc::Watch, _) => ResponseRevision::Watch,
             (_, Shape::Unary) if call.method.scope == Scope::Cluster => ResponseRevision::Header,
             _ => ResponseRevision::Any,
@@ -240,6 +245,26 @@ impl RevisionTracker {
                 StreamPart::Taken(old) => {
                     Frame::data(with_revision(&old, tracker.rollback_detector.revision()).unwrap_or(old))
                 }
+            });
+            Ok::<_, BoxError>(frame.map(|frame| (frame, (filter, tracker))))
+        };
+        response
+            .map(|body| Body::new(StreamBody::new(stream::try_unfold((MessageFilter::new(body), self.clone()), next))))
+    }
+
+    /// Notes the revision in the last message of a current RangeStream, before the client sees it.
+    fn record_stream(&self, response: Response, before: UpstreamPosition) -> Response {
+        if grpc::code(response.headers()).is_some() {
+            return response;
+        }
+        let next = move |(mut filter, tracker): (MessageFilter, RevisionTracker)| async move {
+            let record = |head: &Bytes| {
+                nested_header(head).iter().for_each(|response_header| tracker.record_header(response_header, &before));
+                true
+            };
+            let frame = filter.next(record).await?.map(|part| match part {
+                StreamPart::Passed(frame) => frame,
+                StreamPart::Taken(message) => Frame::data(message),
             });
             Ok::<_, BoxError>(frame.map(|frame| (frame, (filter, tracker))))
         };

@@ -198,11 +198,12 @@ mod tests {
 
     use forebay_proto::{
         etcdserverpb::{
-            LeaseKeepAliveResponse, RangeResponse, ResponseHeader, WatchCreateRequest, WatchRequest,
-            watch_request::RequestUnion,
+            LeaseKeepAliveResponse, RangeResponse, RangeStreamResponse, ResponseHeader, WatchCreateRequest,
+            WatchRequest, watch_request::RequestUnion,
         },
         methods::WATCH,
         mvccpb::{Event, KeyValue},
+        v3electionpb::LeaderResponse,
     };
     use http_body_util::BodyExt as _;
     use tokio::sync::mpsc;
@@ -346,6 +347,40 @@ mod tests {
                 panic!("the stream has ended")
             };
             assert_eq!(LeaseKeepAliveResponse::decode(message).unwrap(), renewal(received));
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn b45_the_revisions_of_range_streams_and_of_observe_are_noted() {
+        /// Answers every call with these messages, in frames of seven bytes.
+        struct Answering(Vec<Bytes>);
+        impl Handler for Answering {
+            async fn handle(&self, _: Box<Call>) -> Result<Box<Response>, CallFailure> {
+                let (member, responses) = channel();
+                for piece in self.0.concat().chunks(7) {
+                    member.send(Ok(Frame::data(Bytes::copy_from_slice(piece)))).unwrap();
+                }
+                Ok(grpc::respond(responses).into())
+            }
+        }
+        let chunk = |header| {
+            let kvs = vec![KeyValue { value: vec![0; 500].into(), ..Default::default() }];
+            grpc::encode(&RangeStreamResponse {
+                range_response: Some(RangeResponse { header, kvs, ..Default::default() }),
+            })
+        };
+        let leader = grpc::encode(&LeaderResponse { header: at(13), kv: None });
+        for (path, serializable, messages) in [
+            ("/etcdserverpb.KV/RangeStream", false, vec![chunk(None), chunk(at(13))]),
+            ("/etcdserverpb.KV/RangeStream", true, vec![chunk(None), chunk(at(13))]),
+            ("/v3electionpb.Election/Observe", false, vec![leader]),
+        ] {
+            let tracker = RevisionTracker::without_mirror();
+            let layer = MonotonicReadLayer::new(Answering(messages.clone()), tracker.clone());
+            let mut call = Call::new(Method::find(path), None, None, http::Request::new(Body::empty()));
+            call.message = RangeRequest { serializable, ..Default::default() }.encode_to_vec().into();
+            let received = layer.handle(call).await.unwrap().into_body().collect().await.unwrap().to_bytes();
+            assert_eq!((received.to_vec(), tracker.rollback_detector.revision()), (messages.concat(), 13), "{path}");
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use bytes::{BufMut as _, Bytes, BytesMut};
 use forebay_edge::{
     Body, Response,
     grpc::{self, PREFIX},
@@ -20,13 +20,23 @@ const HEADER_MAX: usize = 128;
 
 /// Decodes the header at the beginning of a response. Returns `None` if `data` does not contain all of it.
 pub(crate) fn header(data: &Bytes) -> Option<ResponseHeader> {
-    let mut message = data.get(PREFIX..)?;
-    if message.first() != Some(&HEADER_TAG) {
-        return None;
-    }
-    message.advance(1);
-    let len = prost::encoding::decode_varint(&mut message).ok()?;
-    ResponseHeader::decode(message.get(..usize::try_from(len).ok()?)?).ok()
+    header_in(data.get(PREFIX..)?)
+}
+
+/// Does the same as [`header`] for a message of a RangeStream, whose first field is a `RangeResponse`.
+pub(crate) fn nested_header(data: &Bytes) -> Option<ResponseHeader> {
+    header_in(first_field(data.get(PREFIX..)?)?.1)
+}
+
+fn header_in(message: &[u8]) -> Option<ResponseHeader> {
+    let (len, rest) = first_field(message)?;
+    ResponseHeader::decode(rest.get(..len)?).ok()
+}
+
+/// If a message begins with field 1, returns the length of its value, and the bytes from that value on.
+fn first_field(message: &[u8]) -> Option<(usize, &[u8])> {
+    let mut rest = message.strip_prefix(&[HEADER_TAG])?;
+    Some((usize::try_from(prost::encoding::decode_varint(&mut rest).ok()?).ok()?, rest))
 }
 
 /// Waits for the header of a response. Returns the header, if there is one, and the unchanged response.
