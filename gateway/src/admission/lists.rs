@@ -152,7 +152,9 @@ impl<S: Handler> PagedListLayer<S> {
         let (head, body) = call.request.into_parts();
         let summary = admitted.summary.as_ref().expect("a list has a summary");
         let keys = summary.keys.first().expect("a list has keys").clone();
-        let keys = (keys, admitted.class.level, admitted.token.filter(|_| admitted.client.user.is_none()));
+        let range = summary.range.expect("a list is a range");
+        let unknown_token = admitted.token.filter(|_| admitted.client.user.is_none());
+        let keys = (keys, admitted.class.level, unknown_token, range.serializable);
         let identity = RequestIdentity::new(&head.headers, &call.message);
         let wait_max = super::list_wait_limit(Instant::now(), call.deadline);
         let reading = PagedRead {
@@ -161,7 +163,7 @@ impl<S: Handler> PagedListLayer<S> {
             head: page_head(head.clone()),
             message: call.message.clone(),
             admitted: Arc::clone(&admitted),
-            range: summary.range.expect("a list is a range"),
+            range,
             page,
             page_bytes: (PAGE_BYTES * u64::from(self.upstream.distance_factor())).min(PAGE_BYTES_MAX),
             memory: self.memory.clone(),

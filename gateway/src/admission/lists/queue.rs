@@ -22,10 +22,10 @@ use tokio::time;
 
 use crate::admission::identity::TokenId;
 
-/// The keys of a list, its priority level, and its token if the user is not known. A list of another level may wait
-/// long for its seats. One with an unknown token may hang, because etcd waits for a simple token that names a future
-/// raft index.
-pub(super) type QueueKey = (KeyRange, LevelId, Option<TokenId>);
+/// The keys of a list, its priority level, its token if the user is not known, and whether it is serializable. A list
+/// of another level may wait long for its seats. One with an unknown token may hang, because etcd waits for a simple
+/// token that names a future raft index. A linearizable one hangs without a quorum.
+pub(super) type QueueKey = (KeyRange, LevelId, Option<TokenId>, bool);
 
 /// Identifies equal calls. Two calls with the same message and the same credentials get the same response.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -178,7 +178,7 @@ mod tests {
     }
 
     fn keys() -> QueueKey {
-        (KeyRange::Range("a".into(), "b".into()), forebay_policies::Policy::builtin().rules[0].level, None)
+        (KeyRange::Range("a".into(), "b".into()), forebay_policies::Policy::builtin().rules[0].level, None, false)
     }
 
     struct Lists {

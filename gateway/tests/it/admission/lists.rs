@@ -33,6 +33,15 @@ async fn a_serializable_list_continues_if_a_later_page_reaches_a_member_that_lag
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_serializable_list_does_not_queue_behind_a_linearizable_one() {
+    let setup = Setup::new(Store::new(12_345, 300, Duration::from_secs(1)), Policy::builtin());
+    let send = |serializable| setup.call(request(RANGE, RangeRequest { serializable, ..list() }.encode_to_vec()));
+    let (first, second) = tokio::join!(send(false), send(true));
+    assert_eq!((first.status().0, second.status().0), (0, 0));
+    assert_eq!(setup.store.0.running_max.load(Ordering::SeqCst), 2);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_list_that_queues_too_long_is_refused() {
     let setup = Setup::new(Store::new(12_345, 300, Duration::from_secs(1)), Policy::builtin());
     let keys = RangeRequest { keys_only: true, ..list() };
