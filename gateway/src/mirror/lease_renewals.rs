@@ -116,11 +116,17 @@ impl LeaseRenewals {
         grpc::respond(Body::grpc_stream(answers))
     }
 
-    fn enqueue(&self, key: &StreamKey, client: ClientId, lease: i64) -> (StreamId, oneshot::Receiver<RenewalResult>) {
+    fn enqueue(
+        &self,
+        key: &StreamKey,
+        client: ClientId,
+        waits_on: Option<StreamId>,
+        lease: i64,
+    ) -> (StreamId, oneshot::Receiver<RenewalResult>) {
         self.0.metrics.renewal_requested();
         let (answer, answered) = oneshot::channel();
         let request = RenewalRequest { lease, answer };
-        let (id, new) = self.0.with_pool(key, |pool| pool.enqueue(client, request, || self.0.new_id()));
+        let (id, new) = self.0.with_pool(key, |pool| pool.enqueue(client, waits_on, request, || self.0.new_id()));
         if let Some(new) = new {
             tokio::spawn(run(Arc::clone(&self.0), key.clone(), id, new));
         }
@@ -154,8 +160,8 @@ struct RenewalSession {
     requests: Option<Messages<LeaseKeepAliveRequest>>,
     /// In the order of the requests, which is also the order of the responses.
     unanswered: FuturesOrdered<oneshot::Receiver<RenewalResult>>,
-    /// The upstream stream of each of them.
-    streams: VecDeque<StreamId>,
+    /// The lease and the upstream stream of each of them.
+    streams: VecDeque<(i64, StreamId)>,
     /// Resolves when the client must be told that the leader is lost, even if it sends no renewal.
     lost_leader: BoxFuture<'static, Status>,
 }
@@ -182,8 +188,9 @@ impl RenewalSession {
                 }
                 request = request, if listening => match request? {
                     Some(request) => {
-                        let (stream, response) = self.renewals.enqueue(&self.key, self.id, request.id);
-                        self.streams.push_back(stream);
+                        let waits_on = self.streams.iter().rfind(|sent| sent.0 == request.id).map(|sent| sent.1);
+                        let (stream, response) = self.renewals.enqueue(&self.key, self.id, waits_on, request.id);
+                        self.streams.push_back((request.id, stream));
                         self.unanswered.push_back(response);
                     }
                     None => self.requests = None,
@@ -198,7 +205,7 @@ impl Drop for RenewalSession {
     fn drop(&mut self) {
         // The pool sees from the closed channels that this client is gone.
         self.unanswered = FuturesOrdered::new();
-        for id in self.streams.drain(..) {
+        for (_, id) in self.streams.drain(..) {
             self.renewals.0.with_pool(&self.key, |pool| pool.abort_if_abandoned(id));
         }
         let keeps_idle = self.renewals.0.pools.lock().len() <= IDLE_POOLS_MAX;

@@ -50,7 +50,7 @@ struct PooledStream {
     silent_since: Instant,
     /// Set if all pending renewals are from this client. It is a key of `by_client`.
     client: Option<ClientId>,
-    /// Set if all pending renewals are for this lease. It is a key of `by_lease`.
+    /// Set if all pending renewals are for this lease, and other clients may join. It is a key of `by_lease`.
     lease: Option<i64>,
 }
 
@@ -63,10 +63,12 @@ pub(super) struct NewStream {
 }
 
 impl StreamPool {
-    /// Queues a renewal, and returns its stream.
+    /// Queues a renewal, and returns its stream. `waits_on` is the stream of the client's last renewal of this lease, if
+    /// that is not answered yet.
     pub(super) fn enqueue(
         &mut self,
         client: ClientId,
+        waits_on: Option<StreamId>,
         request: RenewalRequest,
         new_id: impl FnOnce() -> StreamId,
     ) -> (StreamId, Option<NewStream>) {
@@ -77,7 +79,10 @@ impl StreamPool {
             stream.lease = None;
             self.by_lease.remove(&lease);
         }
-        let busy = self.by_lease.get(&lease).or_else(|| self.by_client.get(&client)).copied();
+        // A client gets its responses in order, so another stream would not help it.
+        let is_silent = |stream: &PooledStream| !stream.pending.is_idle() && now - stream.silent_since > SILENCE_MAX;
+        let stuck = waits_on.filter(|id| self.streams.get(id).is_some_and(is_silent));
+        let busy = stuck.or_else(|| self.by_lease.get(&lease).or_else(|| self.by_client.get(&client)).copied());
         let id = busy.or_else(|| self.idle.pop_first()).unwrap_or_else(|| {
             let ((renewals, leases), (abort, aborted)) = (mpsc::unbounded_channel(), oneshot::channel());
             let id = new_id();
@@ -185,6 +190,8 @@ mod tests {
         pool: StreamPool,
         streams: Vec<NewStream>,
         clients: Vec<oneshot::Receiver<RenewalResult>>,
+        /// The stream of each client's last renewal of each lease.
+        last: HashMap<(ClientId, i64), StreamId>,
     }
 
     impl Fixture {
@@ -192,7 +199,10 @@ mod tests {
             let (answer, answered) = oneshot::channel();
             self.clients.push(answered);
             let id = self.streams.len() as StreamId + 1;
-            self.streams.extend(self.pool.enqueue(client, RenewalRequest { lease, answer }, || id).1);
+            let waits_on = self.last.get(&(client, lease)).copied();
+            let (id, opened) = self.pool.enqueue(client, waits_on, RenewalRequest { lease, answer }, || id);
+            self.last.insert((client, lease), id);
+            self.streams.extend(opened);
         }
 
         fn answer(&mut self, stream: StreamId, id: i64) {
@@ -267,6 +277,17 @@ mod tests {
         fixture.answer(2, 10);
         let answered: Vec<bool> = fixture.clients.iter_mut().map(|client| client.try_recv().is_ok()).collect();
         assert_eq!(answered, [false, false, true, true]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn clients_that_repeat_their_renewals_in_an_outage_open_no_more_streams() {
+        let mut fixture = Fixture::default();
+        for _ in 0..5 {
+            fixture.renew(1, 10);
+            fixture.renew(2, 10);
+            tokio::time::advance(SILENCE_MAX * 2).await;
+        }
+        assert_eq!(fixture.sent(), [[10]]);
     }
 
     #[test]
