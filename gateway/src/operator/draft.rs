@@ -14,12 +14,12 @@ use forebay_proto::KeyRange;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::{admission::AdmissionState, reporting::WINDOW};
+use crate::{admission::AdmissionState, clock::now, reporting::WINDOW};
 
 /// Traffic as the accounting knows it, without the refused requests.
 struct Traffic {
     client: String,
-    /// The recorded clients of that name. Rules may match them by their other attributes, such as the address.
+    /// The recorded clients that a rule for that name would match. Other rules may match their other attributes.
     recorded: HashSet<Client>,
     prefix: Vec<u8>,
     rpc: Rpc,
@@ -29,10 +29,13 @@ struct Traffic {
 }
 
 impl Traffic {
-    /// The clients that a draft would match. Without recorded ones, only the name is known.
-    fn clients(&self) -> Result<Vec<Client>, String> {
-        let named = Client::default().with(&self.client)?;
-        Ok(if self.recorded.is_empty() { vec![named] } else { self.recorded.iter().cloned().collect() })
+    /// The clients that a draft would affect. Without recorded ones, only the name is known.
+    fn clients(&self, policy: &Policy) -> Result<Vec<Client>, String> {
+        // Built-in rules come before a draft, so the calls of an admin at the same address are no obstacle.
+        let is_exempt = |client: &Client| protecting_rule(self, client, policy).is_some_and(Rule::is_ours);
+        let (exempt, others): (Vec<Client>, Vec<Client>) = self.recorded.iter().cloned().partition(is_exempt);
+        let named = vec![Client::default().with(&self.client)?];
+        Ok([others, exempt].into_iter().find(|clients| !clients.is_empty()).unwrap_or(named))
     }
 }
 
@@ -49,7 +52,9 @@ impl AdmissionState {
     /// Drafts a rule for the traffic of a row.
     pub(crate) fn draft(&self, DraftQuery { client, prefix, rpc }: DraftQuery) -> Result<Value, String> {
         let policy = &self.active_policy.load_full().policy;
-        let recorded = self.reporter.recorder.clients(|known| known.name(&policy.identity).to_string() == client);
+        let pattern = subject(&client).and_then(|text| text.parse::<Subject>()).ok();
+        let is_matched = |known: &Client| pattern.as_ref().is_some_and(|pattern| pattern.matches(known));
+        let recorded = self.reporter.recorder.clients(now(), is_matched);
         let traffic = {
             let accounting = self.reporter.accounting.lock();
             let row = accounting.rows().iter().find(|row| {
@@ -84,7 +89,7 @@ fn draft(traffic: &Traffic, policy: &Policy) -> Result<Value, String> {
         let rpc = traffic.rpc.name();
         return Err(format!("these requests have no common prefix, so a rule would limit every {rpc} of this client"));
     }
-    if let Some(rule) = traffic.clients()?.iter().find_map(|client| protecting_rule(traffic, client, policy)) {
+    if let Some(rule) = traffic.clients(policy)?.iter().find_map(|client| protecting_rule(traffic, client, policy)) {
         return Err(format!(
             "rule {} protects this traffic or a part of it from limits; limiting it could stop heartbeats, elections or \
              other vital requests",
@@ -250,14 +255,14 @@ fn present_rule<'a>(traffic: &Traffic, policy: &'a Policy) -> Result<&'a Rule, S
         let request = Request { keys: &keys, bytes: traffic.bytes, ..Request::new(client, traffic.rpc) };
         policy.classify(&request, &Cost::predict(&request, Some(expected))).rule
     };
-    let clients = traffic.clients()?;
+    let clients = traffic.clients(policy)?;
     let rules: BTreeSet<_> = clients.iter().map(rule_of).collect();
     let mut rules = rules.into_iter().map(|rule| policy.rule(rule));
     let rule = rules.next().expect("there is a client");
     match rules.next() {
         None => Ok(rule),
         Some(other) => Err(format!(
-            "clients of this name fall under the rules {} and {}, and one draft cannot keep the limits of both",
+            "a rule for this name would take clients from the rules {} and {}, and cannot keep the limits of both",
             rule.name, other.name
         )),
     }
@@ -430,6 +435,8 @@ mod tests {
             draft(&Traffic { recorded, ..traffic("user=alice", b"/a/", Rpc::Put) }, &policy)
         };
         assert!(draft(&["ip=10.0.0.1"]).unwrap()["rule"].as_str().unwrap().contains("requestBytes: 1KiB"));
+        assert!(draft(&["ip=10.0.0.1", "listener=admin"]).is_ok());
+        assert!(draft(&["listener=admin"]).unwrap_err().starts_with("rule forebay-admin protects"));
         assert!(draft(&["ip=10.0.0.1", "ip=10.0.0.2"]).unwrap_err().starts_with("rule vital protects"));
         assert!(draft(&["ip=10.0.0.1", "ip=10.0.0.3"]).unwrap_err().contains("the rules small and forebay-catch-all"));
     }

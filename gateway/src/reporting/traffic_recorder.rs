@@ -133,14 +133,19 @@ impl TrafficRecorder {
         now - self.full.lock().since(now)
     }
 
-    /// The recorded clients that `is_wanted` accepts, with all their attributes.
-    pub(crate) fn clients(&self, is_wanted: impl Fn(&Client) -> bool) -> HashSet<Client> {
-        let mut found = HashSet::new();
-        let mut add = |client: &Client| found.extend(is_wanted(client).then(|| client.clone()));
-        self.open.iter().for_each(|chunk| chunk.lock().clients().iter().for_each(&mut add));
-        let full = self.full.lock().chunks.clone();
-        full.iter().flat_map(|chunk| chunk.clients()).for_each(&mut add);
-        self.streams.lock().clients().for_each(add);
+    /// The clients of about the covered time that `is_wanted` accepts, with all their attributes.
+    pub(crate) fn clients(&self, now: Instant, is_wanted: impl Fn(&Client) -> bool) -> HashSet<Client> {
+        let (full, since) = {
+            let full = self.full.lock();
+            (full.chunks.clone(), full.since(self.since_start(now)))
+        };
+        let mut found: HashSet<Client> =
+            self.streams.lock().clients().filter(|client| is_wanted(client)).cloned().collect();
+        let mut add = |chunk: &Chunk| {
+            found.extend(chunk.clients().iter().filter(|client| chunk.last >= since && is_wanted(client)).cloned());
+        };
+        self.open.iter().for_each(|chunk| add(&chunk.lock()));
+        full.iter().for_each(|chunk| add(chunk));
         found
     }
 
@@ -236,6 +241,8 @@ mod tests {
         let answered = TrafficOutcome::Answered { succeeded: true, actual, count: Some(50) };
         recorder.add(&entry(&put, &puts), at(400), Duration::from_millis(20), answered);
 
+        assert_eq!(recorder.clients(at(1000), |client| *client != bob), [alice.clone()].into());
+        assert_eq!(recorder.clients(at(1000) + KEPT, |_| true), [bob.clone()].into(), "only the open stream is left");
         let recording = recorder.recording(at(1000));
         assert_eq!(recording.duration, Duration::from_secs(1));
         let requests = &recording.requests;
