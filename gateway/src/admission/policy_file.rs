@@ -165,17 +165,20 @@ impl Admission {
         let metrics = &self.0.metrics;
         match reloaded {
             None => {}
+            // A file that was only missing or broken for a while must not undo the modes that an operator has set.
+            Some(Ok(_)) if file.text == file.active_text => {
+                tracing::info!(policy = %file.path.display(), "the policy file has the active policy again");
+                metrics.policy_reloads.with_label_values(&["loaded"]).inc();
+                metrics.policy_is_current.set(1);
+            }
             Some(Ok(policy)) => {
                 let Policy { name, digest, .. } = &policy;
                 tracing::info!(policy = %file.path.display(), name, digest, "policy loaded");
                 let previous = self.0.active_policy.load_full();
                 warn_if_renamed(&previous.policy, &policy);
                 warn_of_moved_namespaces(&previous.policy, &policy);
-                // A file that was only missing or broken for a while must not undo the modes that an operator has set.
-                if file.active_text != file.text {
-                    file.active_text.clone_from(&file.text);
-                    self.set_policy(policy);
-                }
+                self.set_policy(policy);
+                file.active_text.clone_from(&file.text);
                 metrics.policy_reloads.with_label_values(&["loaded"]).inc();
                 metrics.policy_is_current.set(1);
             }

@@ -3,8 +3,8 @@
 //!
 //! `/forebay/v1/policy/file` has the text of the policy file, and `/policy/check` lists the problems of another one.
 //! `/forebay/v1/policy/try` takes a policy file and shows what it would have done with the requests of the last hour.
-//! `/forebay/v1/policy/mode` lets a rule enforce its limits or only count, until the policy file is loaded again. It
-//! needs an admin token.
+//! `/forebay/v1/policy/mode` lets a rule enforce its limits or only count, until the policy file changes. It needs
+//! an admin token.
 //!
 //! Responses contain keys and names of clients. So with an admin token ([`AdmissionConfig::admin_token`]), each request
 //! must carry it. Without one, only requests from this machine get a response ([`is_local`]), and web pages of other

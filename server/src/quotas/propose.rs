@@ -201,6 +201,7 @@ impl Member {
             }
             Ok(_) => {}
             Err(error) if error.is_unsent() => {
+                tracing::debug!(url, %error, "cannot connect to the leader to forward a proposal");
                 forget();
                 self.0.peers.try_next_url(self.raft_status().leader, url);
                 return Ok(None);
