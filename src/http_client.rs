@@ -9,6 +9,13 @@ use hyper::{body::Incoming, client::conn::http1};
 use hyper_util::rt::TokioIo;
 use tokio_util::io::InspectReader;
 
+/// The error for a server that is known to speak no HTTP/1.1.
+pub(crate) const ONLY_HTTP2: &str =
+    "it speaks only HTTP/2, as some load balancers do; use the address of a member or gateway";
+/// The error for a server that closes the connection without a word.
+pub(crate) const EMPTY_RESPONSE: &str = "the response is empty, as from a port that requires TLS or HTTP/2, a server without \
+     room for connections, or a load balancer without a backend";
+
 /// Returns the response as soon as its header has arrived. The connection is closed when the response is dropped.
 pub(crate) async fn send(connection: Box<dyn Io>, request: Request) -> anyhow::Result<http::Response<Incoming>> {
     let is_http2 = Arc::new(OnceLock::new());
@@ -22,13 +29,8 @@ pub(crate) async fn send(connection: Box<dyn Io>, request: Request) -> anyhow::R
     let (mut sender, driver) = http1::handshake(TokioIo::new(connection)).await?;
     tokio::spawn(driver);
     sender.send_request(request).await.map_err(|error| match is_http2.get() {
-        Some(true) => {
-            anyhow!("it speaks only HTTP/2, as some load balancers do; use the address of a member or gateway")
-        }
-        None if error.is_incomplete_message() || error.is_canceled() => anyhow!(
-            "the response is empty, as from a port that requires TLS or HTTP/2, a server without room for \
-             connections, or a load balancer without a backend"
-        ),
+        Some(true) => anyhow!(ONLY_HTTP2),
+        None if error.is_incomplete_message() || error.is_canceled() => anyhow!(EMPTY_RESPONSE),
         _ if error.is_parse() || error.is_incomplete_message() => anyhow!("the response is not HTTP"),
         _ => error.into(),
     })

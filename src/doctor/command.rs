@@ -90,7 +90,7 @@ impl Access {
         if url.starts_with("https://") {
             // The token comes through a pipe, because other users can read the arguments of a process.
             let (token, flags) = match self.has_admin_token {
-                true => (r#"printf 'Authorization: Bearer %s' "$FOREBAY_ADMIN_TOKEN" | "#, "-s -H @-"),
+                true => (r#"printf 'Authorization: Bearer %s' "$FOREBAY_ADMIN_TOKEN" | tr -d '\r\n' | "#, "-s -H @-"),
                 false => ("", "-s"),
             };
             return format!("{token}{}", self.curl(flags, url, &format!("forebay/v1/{page}")));
@@ -148,7 +148,7 @@ mod tests {
         );
         assert_eq!(
             Access { has_admin_token: true, ..Access::default() }.observe("top", "top", "https://a:1"),
-            r#"printf 'Authorization: Bearer %s' "$FOREBAY_ADMIN_TOKEN" | curl -s -H @- https://a:1/forebay/v1/top"#
+            r#"printf 'Authorization: Bearer %s' "$FOREBAY_ADMIN_TOKEN" | tr -d '\r\n' | curl -s -H @- https://a:1/forebay/v1/top"#
         );
     }
 }

@@ -18,7 +18,10 @@ use super::{
     metrics_page::MetricsPage,
     target::Target,
 };
-use crate::flags::url::is_here;
+use crate::{
+    flags::url::is_here,
+    http_client::{EMPTY_RESPONSE, ONLY_HTTP2},
+};
 
 /// Number of timed reads on each endpoint.
 const READS: usize = 10;
@@ -266,9 +269,15 @@ async fn ask_all(targets: &[Target], user: &str) -> Vec<Endpoint> {
         match target.get("/health").await {
             Ok(health) => endpoint.health = health,
             Err(error) => {
-                endpoint.silent = Some(format!("{error:#}"));
+                let why = format!("{error:#}");
+                let has_only_http2 = why == EMPTY_RESPONSE && target.probe_grpc().await == Some(Ok(()));
+                endpoint.silent = Some(if has_only_http2 { ONLY_HTTP2.to_owned() } else { why });
                 return endpoint;
             }
+        }
+        if endpoint.health.0 == 400 && endpoint.health.1.contains("HTTP request to an HTTPS server") {
+            endpoint.silent = Some("this port requires TLS; write https://, and give --cacert".to_owned());
+            return endpoint;
         }
         if endpoint.health.0 == 404 && page(target, "/members").await.is_some() {
             endpoint.silent = Some(PEER_PORT.to_owned());
@@ -277,7 +286,7 @@ async fn ask_all(targets: &[Target], user: &str) -> Vec<Endpoint> {
         api_and_metrics(target, user, &mut endpoint, READS).await;
         // A port for metrics serves no API at all, and a load balancer that refuses HTTP/1.1 is a finding already.
         if endpoint.health.0 == 200 && endpoint.why_without_json().is_none() {
-            endpoint.without_grpc = target.why_without_grpc().await;
+            endpoint.without_grpc = target.probe_grpc().await.and_then(Result::err);
         }
         match target.get_as_operator("/forebay/v1/top").await {
             Ok((200, text)) => endpoint.top = serde_json::from_str(&text).ok(),

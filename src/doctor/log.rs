@@ -12,8 +12,9 @@ const BYTES_MAX: u64 = 64 << 20;
 /// The first bytes of files from gzip, xz and zstd.
 const COMPRESSED: [&[u8]; 3] = [b"\x1f\x8b", b"\xfd7zXZ", b"\x28\xb5\x2f\xfd"];
 
-/// Messages of etcd and Forebay that show a performance problem, and the name of the problem.
-const KNOWN_PROBLEMS: [(&str, &str); 9] = [
+/// Messages of etcd and Forebay that show a problem without being errors, and the name of the problem.
+const KNOWN_PROBLEMS: [(&str, &str); 10] = [
+    ("cluster ID mismatch", "members of different clusters"),
     ("took too long", "slow requests"),
     ("slow fdatasync", "slow disk"),
     ("this member is stalled", "slow disk"),
@@ -48,6 +49,12 @@ pub(super) fn read(path: &Path) -> LogSummary {
 }
 
 impl LogSummary {
+    /// A pattern for `grep -E` that finds the lines of [`LogSummary::problems`].
+    pub(super) fn problem_pattern(&self) -> String {
+        let found = KNOWN_PROBLEMS.iter().filter(|(_, name)| self.problems.iter().any(|(found, _)| found == name));
+        found.map(|(text, _)| *text).collect::<Vec<_>>().join("|")
+    }
+
     fn count_all(&mut self, path: &Path) -> io::Result<()> {
         let mut file = File::open(path)?;
         let length = file.metadata()?.len();
@@ -125,6 +132,9 @@ mod tests {
         assert_eq!((log.lines, log.errors), (5, 2));
         assert!(log.last_error.expect("one").contains("worse"));
         assert_eq!(log.problems, [("slow requests", 1), ("slow disk", 1)]);
+        std::fs::write(&path, "{\"level\":\"warn\",\"error\":\"cluster ID mismatch\"}\nlost leader\n")
+            .expect("written");
+        assert_eq!(read(&path).problem_pattern(), "cluster ID mismatch|lost leader");
         std::fs::write(&path, "2026-01-01T00:00:00Z\tfatal\ta.go:1\tbad\npanic: worse\n\t/a.go:1 error\n")
             .expect("written");
         assert_eq!(read(&path).errors, 2);

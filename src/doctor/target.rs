@@ -124,8 +124,9 @@ impl Target {
         }
     }
 
-    /// Returns the cause if the endpoint is found to speak no gRPC. A load balancer may pass on HTTP/1.1 only.
-    pub(super) async fn why_without_grpc(&self) -> Option<String> {
+    /// Finds out if the endpoint speaks gRPC, or why not. A load balancer may pass on only one version of HTTP. `None`
+    /// if there is no answer.
+    pub(super) async fn probe_grpc(&self) -> Option<Result<(), String>> {
         let Route::Network { address, tls, .. } = &self.route else { return None };
         let connector = connector(tls.as_deref(), "h2").ok()?;
         let found = self.resolve(address).await.ok()?;
@@ -137,7 +138,7 @@ impl Target {
                 Err(error) => Some(anyhow::Error::new(error).root_cause().to_string()),
             }
         };
-        timeout(self.timeout, call).await.ok()?
+        Some(timeout(self.timeout, call).await.ok()?.map_or(Ok(()), Err))
     }
 
     async fn exchange(

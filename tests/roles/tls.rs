@@ -85,6 +85,10 @@ async fn a_gateway_and_its_server_are_encrypted_and_verified_on_both_sides() {
         let refusal = role.ask_plain("/version", "").await;
         assert!(refusal.starts_with("HTTP/1.0 400 ") && refusal.contains("Use https://"), "{refusal}");
         role.wait_for_log("plain HTTP request on a TLS port", 10).await;
+        let endpoint = format!("--endpoints=127.0.0.1:{}", role.port);
+        let report = Command::new(program()).args(["doctor", &endpoint]).output().unwrap().stdout;
+        let report = String::from_utf8(report).unwrap();
+        assert!(report.contains("this port requires TLS") && report.contains("next: curl -sv https://"), "{report}");
         let mut balancer = std::net::TcpStream::connect(("127.0.0.1", role.port)).unwrap();
         std::io::Write::write_all(&mut balancer, b"PROXY TCP4 127.0.0.1 127.0.0.1 1 2\r\n").unwrap();
         role.wait_for_log("sends the PROXY protocol", 10).await;

@@ -87,7 +87,7 @@ pub(super) fn log(log: &LogSummary) -> Finding {
             warn("log", format!("{} errors in {} lines{problems}; the last: {last}", log.errors, log.lines), next)
         }
         None if !log.problems.is_empty() => {
-            let next = format!("grep -E 'took too long|slow|heartbeat|space exceeded|lost leader' {path}");
+            let next = format!("grep -E {} {path}", shell(&log.problem_pattern()));
             warn("log", format!("no errors in {} lines{problems}", log.lines), next)
         }
         None if log.lines == 0 => skip("log", format!("{path} is empty"), format!("ls -la {path}")),
