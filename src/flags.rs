@@ -11,6 +11,7 @@ pub mod forward;
 pub mod gates;
 pub mod gateway;
 pub mod layered;
+pub mod passwords;
 pub mod server;
 pub mod server_config;
 pub mod syntax;
@@ -55,8 +56,9 @@ pub struct Problem {
 }
 
 impl Problem {
+    /// Creates a problem. Its text often quotes a URL, whose password is hidden.
     pub fn new(text: impl Into<String>) -> Problem {
-        Problem { text: text.into(), hint: None }
+        Problem { text: passwords::hide_passwords(&text.into()), hint: None }
     }
 
     pub fn hint(mut self, hint: impl Into<String>) -> Problem {

@@ -118,6 +118,16 @@ fn a_syntax_error_exits_with_2_and_gos_message() {
     }
     let ran = run(&["server", "--listen-client-url", "x"]);
     assert!(ran.stderr.contains("did you mean --listen-client-urls?"), "{}", ran.stderr);
+    let ran = run(&["gateway", "start", "--policy", "x"]);
+    assert!(ran.stderr.ends_with("`forebay gateway start --help` lists every flag.\n"), "{}", ran.stderr);
+}
+
+#[test]
+fn a_space_in_a_list_is_named_as_the_mistake() {
+    for args in [["gateway", "--endpoints"], ["server", "--initial-cluster"]] {
+        let ran = run(&[args[0], args[1], "http://127.0.0.1:1,", "http://127.0.0.1:2"]);
+        assert!(ran.stderr.contains("without spaces after its commas"), "{}", ran.stderr);
+    }
 }
 
 #[test]

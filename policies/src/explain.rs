@@ -28,6 +28,8 @@ pub struct Explanation<'p> {
     pub namespace: Option<&'p str>,
     /// The request's first key.
     key: Vec<u8>,
+    /// True if the request writes a key that looks like that of a lock. Only its lease could tell.
+    may_be_lock: bool,
     basis: CostBasis,
 }
 
@@ -130,6 +132,7 @@ pub fn explain<'p>(policy: &'p Policy, request: &Request<'_>, cost: Cost) -> Exp
         never,
         quotas,
         key: request.key().to_vec(),
+        may_be_lock: writes && ends_like_a_lock(request.key()),
         basis: CostBasis::Given,
         namespace: namespace.map(|namespace| namespace.name.as_str()),
     }
@@ -145,6 +148,13 @@ fn too_large(limits: &Limits, request: &Request<'_>, cost: &Cost, pages: bool) -
     exceeded
         .filter(|(_, bound, actual)| actual > bound)
         .map(|(name, bound, actual)| format!("{name} is {bound}, but the request has {actual}"))
+}
+
+/// Returns true if a key ends with a slash and a number in hex that is as long as the lease IDs of members.
+fn ends_like_a_lock(key: &[u8]) -> bool {
+    key.rsplit(|byte| *byte == b'/')
+        .next()
+        .is_some_and(|id| id.len() < key.len() && (13..=16).contains(&id.len()) && id.iter().all(u8::is_ascii_hexdigit))
 }
 
 /// The most bytes of a put that are neither key nor value.
@@ -247,6 +257,9 @@ impl fmt::Display for Explanation<'_> {
             )?,
         }
         self.write_cost(f)?;
+        if self.may_be_lock {
+            writeln!(f, "note      if the key ends with the ID of its lease, it is a lock, and outside the rules")?;
+        }
         for (quota, budget) in &self.quotas {
             let quota = &policy.quotas[*quota];
             let mode = if quota.mode == Mode::Shadow { " (counts only)" } else { "" };
@@ -304,6 +317,17 @@ mod tests {
             assert!(text.lines().any(|found| found == line), "{line:?} is not in\n{text}");
         }
         assert!(text.contains("load 50MiB/s, burst 104857600 (one such request every 6.7"), "{text}");
+    }
+
+    #[test]
+    fn a_key_that_may_be_a_lock_gets_a_note() {
+        let (policy, client) = (Policy::builtin(), Client::default());
+        for (key, is_noted) in [("/svc/694d5765fc71500b", true), ("/svc/1", false), ("694d5765fc71500b", false)] {
+            let keys = [KeyRange::Key(key.into())];
+            let request = Request { keys: &keys, writes: 1, ..Request::new(&client, Rpc::Put) };
+            let text = explain(&policy, &request, Cost::predict(&request, None)).to_string();
+            assert_eq!(text.contains("it is a lock"), is_noted, "{text}");
+        }
     }
 
     #[test]

@@ -21,6 +21,7 @@ use forebay_proto::prefix_end;
 use super::flags::{BenchSettings, flags};
 use crate::flags::{
     Problem, go,
+    passwords::hide_passwords,
     syntax::{self, ParsedFlags},
 };
 
@@ -157,6 +158,10 @@ impl BenchSettings {
     fn bench(self, words: &[String]) -> Result<BenchConfig, Vec<Problem>> {
         let mut problems = Vec::new();
         let mut wrong = |problem: Problem| problems.push(problem);
+        // Its password would be in every report.
+        for endpoint in self.targets().concat().iter().filter(|endpoint| hide_passwords(endpoint) != **endpoint) {
+            wrong(Problem::new(format!("{endpoint} must not contain a password")).hint("use --user"));
+        }
         let scenario = scenario(words, self.stream).map_err(&mut wrong).unwrap_or(Scenario::Put);
         let range = self.range(scenario, words).map_err(&mut wrong).unwrap_or_default();
         let parsed_rate: Result<Rate, String> = self.rate.parse();

@@ -22,15 +22,21 @@ const EVENT_INTERVAL: u32 = 8;
 pub(super) struct Role {
     name: &'static str,
     help: fn() -> String,
+    /// The words after `forebay` that print the help.
+    help_command: &'static str,
     /// True if errors are written as log lines, as etcd does, and false if they are sentences.
     logs_refusals: bool,
 }
 
-pub(super) const UP: Role = Role { name: "up", help: help::up, logs_refusals: false };
-pub(super) const SERVER: Role = Role { name: "server", help: help::server, logs_refusals: true };
-pub(super) const GATEWAY: Role = Role { name: "gateway", help: help::gateway, logs_refusals: false };
-pub(super) const PROXY: Role = Role { name: "grpc-proxy", help: help::grpc_proxy, logs_refusals: false };
-pub(super) const FORWARD: Role = Role { name: "gateway", help: help::gateway_start, logs_refusals: false };
+pub(super) const UP: Role = Role { name: "up", help: help::up, help_command: "help up", logs_refusals: false };
+pub(super) const SERVER: Role =
+    Role { name: "server", help: help::server, help_command: "help server", logs_refusals: true };
+pub(super) const GATEWAY: Role =
+    Role { name: "gateway", help: help::gateway, help_command: "help gateway", logs_refusals: false };
+pub(super) const PROXY: Role =
+    Role { name: "grpc-proxy", help: help::grpc_proxy, help_command: "help grpc-proxy", logs_refusals: false };
+pub(super) const FORWARD: Role =
+    Role { name: "gateway", help: help::gateway_start, help_command: "gateway start --help", logs_refusals: false };
 
 /// Runs a role until it stops, unless its command line is invalid or only asks for a text such as the help.
 pub(super) fn start<C, F: Future<Output = anyhow::Result<RoleExit>>>(
@@ -119,7 +125,7 @@ fn report_failure(role: &Role, failure: Failure) -> ExitCode {
         let name = if failure.kind == FailureKind::Usage && role.logs_refusals { "" } else { role.name };
         print_problems(name, &failure.problems);
         if failure.kind == FailureKind::Usage {
-            print_error(&format!("`forebay help {}` lists every flag.\n", role.name));
+            print_error(&format!("`forebay {}` lists every flag.\n", role.help_command));
         }
         return status;
     }

@@ -33,8 +33,11 @@ pub fn load(
         return Ok(Invocation::Help);
     }
     if let Some(word) = parsed.rest.first() {
-        let problem = Problem::new(format!("{} is not a valid flag", quote(word)))
-            .hint("a boolean flag takes its value after an equals sign, as in --pre-vote=false");
+        let problem = Problem::new(format!("{} is not a valid flag", quote(word))).hint(syntax::rest_hint(
+            args,
+            &parsed.rest,
+            "pre-vote",
+        ));
         return Err(fail(FailureKind::Invalid, vec![problem], Vec::new()));
     }
     if settings.version {
@@ -210,8 +213,12 @@ pub fn variable(flag: &str) -> String {
 }
 
 /// Hides a password, so that the value can be logged.
-fn redact<'a>(flag: &str, value: &'a str) -> &'a str {
-    if flag.contains("password") { "***" } else { value }
+fn redact(flag: &str, value: &str) -> String {
+    match value.split_once(':') {
+        _ if flag.contains("password") => "***".to_owned(),
+        Some((user, _)) if flag.ends_with("-user") => format!("{user}:***"),
+        _ => super::passwords::hide_passwords(value),
+    }
 }
 
 fn fail(kind: FailureKind, problems: Vec<Problem>, notices: Vec<Notice>) -> Box<Failure> {

@@ -96,8 +96,11 @@ pub fn load<S: Default>(
         return Err(Box::new(Failure { problems, notices, kind: FailureKind::Usage }));
     }
     if let Some(word) = given.rest.first() {
-        let problem = Problem::new(format!("{} is not a flag", quote(word)))
-            .hint("a boolean flag takes its value after an equals sign, as in --print-config=false");
+        let problem = Problem::new(format!("{} is not a flag", quote(word))).hint(syntax::rest_hint(
+            args,
+            &given.rest,
+            "print-config",
+        ));
         return Err(Box::new(Failure { problems: vec![problem], notices, kind: FailureKind::Usage }));
     }
     if given.help || given.set.iter().any(|&index| flags[index].name == "version") {

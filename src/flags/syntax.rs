@@ -206,6 +206,14 @@ pub(super) fn bytes(text: &str) -> Option<u64> {
     number.parse::<u64>().ok()?.checked_mul(1 << shift)
 }
 
+/// The hint for the words that are left at the end of `args` after the flags. `boolean` is a flag for an example.
+pub(super) fn rest_hint(args: &[String], rest: &[String], boolean: &str) -> String {
+    match args[..args.len() - rest.len()].last() {
+        Some(before) if before.ends_with(',') => "write a list without spaces after its commas".to_owned(),
+        _ => format!("a boolean flag takes its value after an equals sign, as in --{boolean}=false"),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -69,7 +69,13 @@ fn exchange(endpoint: &str, method: Method, page: &str, text: &str, limit: Durat
         return Ok(body);
     }
     let text = io::read_to_string(body).unwrap_or_default();
-    Err(with_hint(format!("{endpoint} answered {:?} {} {}", head.version, head.status, text.trim())))
+    let answer = format!("{endpoint} answered {:?} {} {}", head.version, head.status, text.trim());
+    Err(match head.status {
+        StatusCode::NOT_FOUND => Problem::new(answer).hint(
+            "only `forebay gateway` and `forebay up` have this page; members do not, and earlier releases may not",
+        ),
+        _ => with_hint(answer),
+    })
 }
 
 async fn send(
@@ -108,6 +114,8 @@ async fn connect(endpoint: &str) -> anyhow::Result<(Box<dyn Io>, String)> {
         let connecting = upstream::connect(Arc::new(PlainConnector), endpoint.parse()?);
         return Ok((timeout(TIMEOUT, connecting).await.context(TIMED_OUT)??, "localhost".to_owned()));
     }
+    // A name server would get the password as a part of the name.
+    anyhow::ensure!(!endpoint.contains('@'), "the address must not contain a user");
     let found = dns::lookup_authority(endpoint).await?;
     let (connection, mut address) = timeout(TIMEOUT, dial::connect(&found, None)).await.context(TIMED_OUT)??;
     // A gateway takes a request as local only if it is meant for 127.0.0.1 or ::1, but 0.0.0.0 and 127.0.1.1 reach it

@@ -86,6 +86,7 @@ fn wrong_ports_and_directories_are_named_and_a_member_heals_through_a_gateway() 
             ),
             "to move it, first run",
         ),
+        (format!("top --once --endpoint=127.0.0.1:{}", members[0].port), "members do not"),
         ("utl snapshot status m2".to_owned(), "m2 is a directory"),
         ("utl snapshot restore m2 --data-dir=new".to_owned(), "m2 is a directory"),
         (

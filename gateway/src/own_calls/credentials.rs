@@ -162,8 +162,11 @@ impl GatewayUser {
         let result = self.log_in(caller, AuthenticateRequest { name: name.clone(), password: password.clone() }).await;
         if result.as_ref().is_err_and(|status| Error::AuthFailed.matches(status)) {
             if last_wrong.is_none() {
+                // The operator may have written NAME:PASSWORD, as for `--user`.
+                let hint = name.contains(':').then_some("--upstream-user takes only the name");
                 tracing::warn!(
-                    user = name,
+                    user = name.split(':').next(),
+                    hint,
                     "the upstream refuses the gateway's login; check --upstream-user and --upstream-password-file"
                 );
             }

@@ -91,6 +91,11 @@ impl EndpointHealth {
 
     /// The health of an endpoint whose probe has failed.
     pub(super) fn failed(status: &tonic::Status) -> EndpointHealth {
-        EndpointHealth { error: Some(status.message().to_owned()), ..EndpointHealth::of(EndpointRank::Doubtful) }
+        let hint =
+            if status.message().ends_with("404 Not Found") { "; is it a peer port? Use a client port" } else { "" };
+        EndpointHealth {
+            error: Some(format!("{}{hint}", status.message())),
+            ..EndpointHealth::of(EndpointRank::Doubtful)
+        }
     }
 }

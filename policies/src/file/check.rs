@@ -147,7 +147,13 @@ fn identity(spec: &Spec, position: &CheckPosition, findings: &mut Findings) {
             }
         }
         let metadata = sources.iter().enumerate().filter(|(_, source)| matches!(source, IdentitySource::Metadata(_)));
-        for (nth, (at, _)) in metadata.enumerate() {
+        for (nth, (at, source)) in metadata.enumerate() {
+            if matches!(source, IdentitySource::Metadata(key) if ["authorization", "token", "forebay-admin-token"].contains(&&**key))
+            {
+                findings
+                    .warn(&position.index(at), "this field has credentials, which logs and reports would show as names")
+                    .hint("use authUser to name clients by their login");
+            }
             if spec.trusted_peers.is_empty() {
                 findings
                     .error(&position.index(at), "no peer is trusted, so identity metadata is always stripped")

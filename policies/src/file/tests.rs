@@ -634,3 +634,12 @@ fn a_file_that_is_too_large_is_not_read() {
     let rules = "    - {name: a, matchingPrecedence: 1, match: {}, priorityLevel: exempt}\n".repeat(1_001);
     assert_eq!(errors(&spec(&format!("  flowRules:\n{rules}"))).len(), 1);
 }
+
+#[test]
+fn an_identity_from_a_field_with_credentials_gets_a_warning() {
+    for (key, warnings) in [("authorization", 1), ("token", 1), ("x-tenant", 0)] {
+        let text = spec(&format!("  identity: ['metadata:{key}', peerIP]\n  trustedPeers: [10.0.0.0/8]"));
+        let found = load(&text).expect("valid").warnings;
+        assert_eq!(found.iter().filter(|warning| warning.text.contains("credentials")).count(), warnings, "{key}");
+    }
+}

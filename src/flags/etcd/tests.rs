@@ -215,6 +215,8 @@ fn a_variable_sets_a_flag_that_the_command_line_omits() {
 fn a_secret_in_a_variable_does_not_reach_the_log() {
     let (_, notices) = config(&[], &[("ETCD_DISCOVERY_PASSWORD", "hunter2"), ("ETCD_ROOT_PASSWORD", "hunter2")]);
     assert!(!format!("{notices:?}").contains("hunter2"));
+    let misplaced = [("ETCD_DISCOVERY_USER", "root:hunter2"), ("ETCD_DISCOVERY_PROXY", "http://a:hunter2@b:1")];
+    assert!(!format!("{:?}", config(&[], &misplaced).1).contains("hunter2"));
 }
 
 #[test]

@@ -49,8 +49,9 @@ pub(super) fn user(s: &GatewaySettings) -> Result<Option<Credentials>, Problem> 
     match (s.upstream_user.as_str(), s.upstream_password_file.as_str()) {
         ("", "") => Ok(None),
         ("", _) => Err(Problem::new("--upstream-password-file is given without a user").hint("set --upstream-user")),
-        (user, "") => Err(Problem::new(format!("--upstream-user={user} is given without a password"))
-            .hint("put the password into a file and set --upstream-password-file")),
+        // The value is not repeated, because it may be NAME:PASSWORD, as for `--user`.
+        (_, "") => Err(Problem::new("--upstream-user is given without a password file")
+            .hint("give only the name, put the password into a file and set --upstream-password-file")),
         (user, path) => match Credentials::read(user, path.as_ref()) {
             Ok(credentials) => Ok(Some(credentials)),
             Err(error) => Err(Problem::new(format!("--upstream-password-file {path}: {error}"))),
@@ -103,6 +104,7 @@ mod tests {
         for (name, path) in [("root", ""), ("", &path[..]), ("root", "/nonexistent")] {
             assert!(user(&settings(name, path)).is_err(), "{name:?} {path:?}");
         }
+        assert!(!format!("{:?}", user(&settings("root:secret", ""))).contains("secret"));
         let interval = |interval| {
             let settings = GatewaySettings { watch_progress_notify_interval: interval, ..GatewaySettings::default() };
             validate(&settings).expect("accepted").expect("a mirror").progress_interval.as_millis()
