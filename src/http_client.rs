@@ -13,8 +13,8 @@ use tokio_util::io::InspectReader;
 pub(crate) const ONLY_HTTP2: &str =
     "it speaks only HTTP/2, as some load balancers do; use the address of a member or gateway";
 /// The error for a server that closes the connection without a word.
-pub(crate) const EMPTY_RESPONSE: &str = "the response is empty, as from a port that requires TLS or HTTP/2, a server without \
-     room for connections, or a load balancer without a backend";
+pub(crate) const EMPTY_RESPONSE: &str = "the response is empty, as from a port that requires TLS or HTTP/2, a \
+     server without room for connections, or a load balancer without a backend";
 
 /// Returns the response as soon as its header has arrived. The connection is closed when the response is dropped.
 pub(crate) async fn send(connection: Box<dyn Io>, request: Request) -> anyhow::Result<http::Response<Incoming>> {

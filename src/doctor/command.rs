@@ -148,7 +148,10 @@ mod tests {
         );
         assert_eq!(
             Access { has_admin_token: true, ..Access::default() }.observe("top", "top", "https://a:1"),
-            r#"printf 'Authorization: Bearer %s' "$FOREBAY_ADMIN_TOKEN" | tr -d '\r\n' | curl -s -H @- https://a:1/forebay/v1/top"#
+            concat!(
+                r#"printf 'Authorization: Bearer %s' "$FOREBAY_ADMIN_TOKEN" | tr -d '\r\n' | "#,
+                "curl -s -H @- https://a:1/forebay/v1/top"
+            )
         );
     }
 }

@@ -148,8 +148,8 @@ fn identity(spec: &Spec, position: &CheckPosition, findings: &mut Findings) {
         }
         let metadata = sources.iter().enumerate().filter(|(_, source)| matches!(source, IdentitySource::Metadata(_)));
         for (nth, (at, source)) in metadata.enumerate() {
-            if matches!(source, IdentitySource::Metadata(key) if ["authorization", "token", "forebay-admin-token"].contains(&&**key))
-            {
+            let credentials = ["authorization", "token", "forebay-admin-token"];
+            if matches!(source, IdentitySource::Metadata(key) if credentials.contains(&key.as_str())) {
                 findings
                     .warn(&position.index(at), "this field has credentials, which logs and reports would show as names")
                     .hint("use authUser to name clients by their login");

@@ -22,8 +22,8 @@ pub(crate) const SNAPSHOTS_MAX: usize = 16;
 
 impl Member {
     /// Runs work that scans the whole db file or keyspace, like [`Member::blocking`], but only a few at a time. So a
-    /// client with a thousand such requests cannot use up all threads and all memory. `work` gets a function that returns
-    /// false once its caller has gone.
+    /// client with a thousand such requests cannot use up all threads and all memory. `work` gets a function that
+    /// returns false once its caller has gone.
     pub(crate) async fn run_maintenance<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Member, &dyn Fn() -> bool) -> Result<T, Status> + Send + 'static,
