@@ -10,7 +10,8 @@
 //! - Txns that only compare: etcd answers them locally. They are sent again with a range, which needs a quorum.
 //! - Other unary calls that any member may answer: the header gets the highest known revision.
 //! - Calls about one member: the header keeps that member's own revision.
-//! - Renewals of leases, and Observe: as those other unary calls.
+//! - Renewals of leases: as those other unary calls.
+//! - Observe: each message keeps its revision, because it has the leader at that revision.
 //! - Watches that the mirror does not serve: see [`watch`].
 
 pub(crate) mod rollback_detector;
@@ -43,7 +44,7 @@ use crate::{
     response::{
         self,
         header::{header, nested_header, raise_revision, read_header, with_revision},
-        message_filter::{MessageFilter, StreamPart},
+        message_filter::{MessageFilter, StreamPart, inspect_messages},
     },
 };
 
@@ -109,6 +110,13 @@ impl<S: Handler> Handler for MonotonicReadLayer<S> {
                 let call = framed(call.method, call.deadline, call.admitted, head, &linearizable_request);
                 Ok(tracker.record_stream(*inner.handle(call).await?, before).into())
             }
+            ResponseRevision::Events => {
+                let tracker = tracker.clone();
+                let record = move |head: &Bytes| {
+                    header(head).iter().for_each(|sent| tracker.record_member_header(sent, &before));
+                };
+                Ok(inspect_messages(*inner.handle(call).await?, record).into())
+            }
             ResponseRevision::PresentStream => Ok(tracker.record_stream(*inner.handle(call).await?, before).into()),
         }
     }
@@ -137,6 +145,8 @@ enum ResponseRevision {
     Header,
     /// Like `Header`, for each message of a stream.
     Headers,
+    /// Each message of a stream has the revision of its event.
+    Events,
     /// The revisions of a watch stream.
     Watch,
     /// The revision is not checked.
@@ -167,7 +177,8 @@ impl ResponseRevision {
                 _ => ResponseRevision::Present,
             },
             (Rpc::Put | Rpc::DeleteRange | Rpc::Compact, _) => ResponseRevision::Present,
-            (Rpc::LeaseKeepAlive | Rpc::Observe, _) => ResponseRevision::Headers,
+            (Rpc::LeaseKeepAlive, _) => ResponseRevision::Headers,
+            (Rpc::Observe, _) => ResponseRevision::Events,
             (Rpc::Watch, _) => ResponseRevision::Watch,
             (_, Shape::Unary) if call.method.scope == Scope::Cluster => ResponseRevision::Header,
             _ => ResponseRevision::Any,
@@ -254,22 +265,10 @@ impl RevisionTracker {
 
     /// Notes the revision in the last message of a current RangeStream, before the client sees it.
     fn record_stream(&self, response: Response, before: UpstreamPosition) -> Response {
-        if grpc::code(response.headers()).is_some() {
-            return response;
-        }
-        let next = move |(mut filter, tracker): (MessageFilter, RevisionTracker)| async move {
-            let record = |head: &Bytes| {
-                nested_header(head).iter().for_each(|response_header| tracker.record_header(response_header, &before));
-                true
-            };
-            let frame = filter.next(record).await?.map(|part| match part {
-                StreamPart::Passed(frame) => frame,
-                StreamPart::Taken(message) => Frame::data(message),
-            });
-            Ok::<_, BoxError>(frame.map(|frame| (frame, (filter, tracker))))
-        };
-        response
-            .map(|body| Body::new(StreamBody::new(stream::try_unfold((MessageFilter::new(body), self.clone()), next))))
+        let tracker = self.clone();
+        inspect_messages(response, move |head| {
+            nested_header(head).iter().for_each(|sent| tracker.record_header(sent, &before));
+        })
     }
 
     /// Answers a serializable read. If the response is too old, asks a quorum.

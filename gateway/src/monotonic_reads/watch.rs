@@ -369,13 +369,14 @@ mod tests {
                 range_response: Some(RangeResponse { header, kvs, ..Default::default() }),
             })
         };
-        let leader = grpc::encode(&LeaderResponse { header: at(13), kv: None });
+        let leader = |revision| grpc::encode(&LeaderResponse { header: at(revision), kv: None });
         for (path, serializable, messages) in [
             ("/etcdserverpb.KV/RangeStream", false, vec![chunk(None), chunk(at(13))]),
             ("/etcdserverpb.KV/RangeStream", true, vec![chunk(None), chunk(at(13))]),
-            ("/v3electionpb.Election/Observe", false, vec![leader]),
+            ("/v3electionpb.Election/Observe", false, vec![leader(5), leader(13)]),
         ] {
             let tracker = RevisionTracker::without_mirror();
+            tracker.rollback_detector.watched(10);
             let layer = MonotonicReadLayer::new(Answering(messages.clone()), tracker.clone());
             let mut call = Call::new(Method::find(path), None, None, http::Request::new(Body::empty()));
             call.message = RangeRequest { serializable, ..Default::default() }.encode_to_vec().into();

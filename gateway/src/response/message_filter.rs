@@ -1,9 +1,13 @@
 //! Takes single messages out of a response stream. All others pass as they come, without being copied or collected.
 
 use bytes::{Bytes, BytesMut};
-use forebay_edge::{Body, BoxError, grpc::PREFIX};
+use forebay_edge::{
+    Body, BoxError, Response,
+    grpc::{self, PREFIX},
+};
+use futures::stream;
 use http_body::Frame;
-use http_body_util::BodyExt as _;
+use http_body_util::{BodyExt as _, StreamBody};
 
 use super::watch_scanner::HEAD_BYTES;
 use crate::request::call::CallFailure;
@@ -83,12 +87,29 @@ impl MessageFilter {
     }
 }
 
+/// Shows the head of each message to `inspect` before the message passes unchanged.
+pub(crate) fn inspect_messages(response: Response, inspect: impl Fn(&Bytes) + Send + Sync + 'static) -> Response {
+    if grpc::code(response.headers()).is_some() {
+        return response;
+    }
+    response.map(|body| {
+        let frames = stream::try_unfold((MessageFilter::new(body), inspect), |(mut filter, inspect)| async {
+            let passes = |head: &Bytes| {
+                inspect(head);
+                true
+            };
+            let frame = filter.next(passes).await?.map(|part| match part {
+                StreamPart::Passed(frame) => frame,
+                StreamPart::Taken(message) => Frame::data(message),
+            });
+            Ok::<_, BoxError>(frame.map(|frame| (frame, (filter, inspect))))
+        });
+        Body::new(StreamBody::new(frames))
+    })
+}
+
 #[cfg(test)]
 mod tests {
-    use forebay_edge::grpc;
-    use futures::stream;
-    use http_body_util::StreamBody;
-
     use super::*;
 
     #[tokio::test]

@@ -79,7 +79,7 @@ impl StreamPool {
             stream.lease = None;
             self.by_lease.remove(&lease);
         }
-        // A client gets its responses in order, so another stream would not help it.
+        // A client stays where its renewal hangs, as at etcd. Otherwise each of its repetitions would open a stream.
         let is_silent = |stream: &PooledStream| !stream.pending.is_idle() && now - stream.silent_since > SILENCE_MAX;
         let stuck = waits_on.filter(|id| self.streams.get(id).is_some_and(is_silent));
         let busy = stuck.or_else(|| self.by_lease.get(&lease).or_else(|| self.by_client.get(&client)).copied());
