@@ -123,6 +123,14 @@ fn a_syntax_error_exits_with_2_and_gos_message() {
 }
 
 #[test]
+fn an_error_about_a_url_does_not_show_its_password() {
+    for args in [["gateway", "--endpoints"], ["doctor", "--endpoints"], ["top", "--endpoint"]] {
+        let ran = run(&[args[0], args[1], "http://root:hunter2@127.0.0.1:1"]);
+        assert!(ran.stderr.contains("root:***@") && !ran.stderr.contains("hunter2"), "{}", ran.stderr);
+    }
+}
+
+#[test]
 fn a_space_in_a_list_is_named_as_the_mistake() {
     for args in [["gateway", "--endpoints"], ["server", "--initial-cluster"]] {
         let ran = run(&[args[0], args[1], "http://127.0.0.1:1,", "http://127.0.0.1:2"]);

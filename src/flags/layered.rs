@@ -147,8 +147,8 @@ pub fn load<S: Default>(
         match flags[variable.index].slot.set(&mut settings, variable.value) {
             Ok(()) => mark(flags, &mut origins, variable.index, Origin::Variable(variable.name)),
             Err(reason) => problems.push(Problem {
-                text: format!("invalid value {} for {}: {reason}", quote(variable.value), variable.name),
                 hint: syntax::value_hint(&flags[variable.index].slot),
+                ..Problem::new(format!("invalid value {} for {}: {reason}", quote(variable.value), variable.name))
             }),
         }
     }

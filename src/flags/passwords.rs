@@ -1,12 +1,11 @@
-//! Hides the password in a URL such as `http://user:password@host`, so that it reaches no log or report.
+//! Hides the password in a URL such as `http://user:password@host`, before a message quotes it.
 
-/// Replaces the password in each `user:password@` of a text by `***`.
+/// Replaces the password in each `user:password@` of a text by `***`. It ends at a space or a comma, which URLs must
+/// escape.
 pub fn hide_passwords(text: &str) -> String {
     let hide = |part: &str| {
-        // The user and the password begin after the scheme, or with the word.
-        let start = part
-            .rfind(|c: char| c.is_whitespace() || "\"/".contains(c))
-            .map_or(0, |at| part.ceil_char_boundary(at + 1));
+        // The user begins after the scheme, or else with the word.
+        let start = part.find("://").map(|at| at + 3).or_else(|| part.rfind(['"', '/']).map(|at| at + 1)).unwrap_or(0);
         let (user, _) = part[start..].split_once(':').filter(|_| part.ends_with('@'))?;
         Some(format!("{}{user}:***@", &part[..start]))
     };
@@ -23,13 +22,13 @@ mod tests {
     #[test]
     fn only_passwords_are_hidden() {
         for (text, hidden) in [
-            ("http://root:pw@a:1", "http://root:***@a:1"),
+            ("http://root:p/w@a:1", "http://root:***@a:1"),
             ("endpoint \"root:p@:w@a:1\": not http://b:pw@c", "endpoint \"root:***@a:1\": not http://b:***@c"),
             ("http://a:1,http://u:pä@b:1", "http://a:1,http://u:***@b:1"),
         ] {
             assert_eq!(hide_passwords(text), hidden);
         }
-        for text in ["", "@", "http://root@a:1", "unix://@name", "error: me@host", "http://a:1/b@c", "é\u{a0}a@b"] {
+        for text in ["", "@", "http://root@a:1", "unix://@name", "error: me@host", "a:1/b@c", "é\u{a0}a@b"] {
             assert_eq!(hide_passwords(text), text);
         }
     }

@@ -54,7 +54,7 @@ async fn fetch(
                     "a member returned no hash for this revision"
                 ),
                 Err(error @ ClientError::Timeout(_)) => {
-                    tracing::warn!(url, %error, "a member is too slow with its hash, so its data was not compared");
+                    tracing::warn!(url, %error, "a member sent no hash in time, so its data was not compared");
                 }
                 Err(error) => tracing::debug!(url, %error, "failed to ask a member for its hash"),
             }
