@@ -11,7 +11,7 @@ pub mod forward;
 pub mod gates;
 pub mod gateway;
 pub mod layered;
-pub mod passwords;
+mod passwords;
 pub mod server;
 pub mod server_config;
 pub mod syntax;

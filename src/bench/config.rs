@@ -21,7 +21,6 @@ use forebay_proto::prefix_end;
 use super::flags::{BenchSettings, flags};
 use crate::flags::{
     Problem, go,
-    passwords::hide_passwords,
     syntax::{self, ParsedFlags},
 };
 
@@ -140,6 +139,12 @@ impl BenchSettings {
             true => vec![self.endpoints.clone()],
             false => self.compare.iter().map(|target| vec![split_label(target).1.to_owned()]).collect(),
         };
+        // A user in a URL has no effect, and its password would be in every report.
+        for endpoint in targets.iter_mut().flatten().filter(|endpoint| !endpoint.starts_with("unix")) {
+            if let Some(end) = endpoint.rfind('@') {
+                endpoint.drain(endpoint[..end].find("://").map_or(0, |scheme| scheme + 3)..=end);
+            }
+        }
         let uses_tls = !self.cacert.is_empty() || !self.cert.is_empty() || self.insecure_skip_tls_verify;
         let compares_tls = self.compare.iter().any(|target| split_label(target).1.starts_with("https://"));
         if uses_tls && !compares_tls {
@@ -158,10 +163,6 @@ impl BenchSettings {
     fn bench(self, words: &[String]) -> Result<BenchConfig, Vec<Problem>> {
         let mut problems = Vec::new();
         let mut wrong = |problem: Problem| problems.push(problem);
-        // Its password would be in every report.
-        for endpoint in self.targets().concat().iter().filter(|endpoint| hide_passwords(endpoint) != **endpoint) {
-            wrong(Problem::new(format!("{endpoint} must not contain a password")).hint("use --user"));
-        }
         let scenario = scenario(words, self.stream).map_err(&mut wrong).unwrap_or(Scenario::Put);
         let range = self.range(scenario, words).map_err(&mut wrong).unwrap_or_default();
         let parsed_rate: Result<Rate, String> = self.rate.parse();
@@ -388,6 +389,12 @@ mod tests {
         assert_eq!(targets("put --cacert=ca.crt --endpoints=a:1,http://b:1"), [["https://a:1", "http://b:1"]]);
         assert_eq!(targets("put --cacert=ca.crt --endpoints=https://a:1,b:1"), [["https://a:1", "https://b:1"]]);
         assert_eq!(targets("put --cacert=ca.crt --compare=a:1,https://b:1"), [["a:1"], ["https://b:1"]]);
+    }
+
+    #[test]
+    fn endpoints_lose_their_passwords() {
+        let config = bench("put --endpoints=http://root:p/@w@a:1,root:pw@b:1,unix://@c").expect("valid");
+        assert_eq!(config.targets, [["http://a:1", "b:1", "unix://@c"]]);
     }
 
     #[test]

@@ -2,7 +2,7 @@
 
 /// Replaces the password in each `user:password@` of a text by `***`. It ends at a space or a comma, which URLs must
 /// escape.
-pub fn hide_passwords(text: &str) -> String {
+pub(super) fn hide_passwords(text: &str) -> String {
     let hide = |part: &str| {
         // The user begins after the scheme, or else with the word.
         let start = part.find("://").map(|at| at + 3).or_else(|| part.rfind(['"', '/']).map(|at| at + 1)).unwrap_or(0);
