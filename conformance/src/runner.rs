@@ -115,9 +115,9 @@ async fn reference(case: &'static Case) -> anyhow::Result<&'static Vec<Step>> {
 }
 
 async fn record(kind: TargetKind, case: &Case) -> anyhow::Result<Vec<Step>> {
-    // On a busy machine, the reference can miss a case's time limit. That says nothing about Forebay.
+    // On a busy machine, real etcd can miss a case's time limit. That says nothing about Forebay.
     let may_repeat = |error: &anyhow::Error| {
-        error.is::<cases::Disturbed>() || kind == TargetKind::REFERENCE && error.is::<Unfinished>()
+        error.is::<cases::Disturbed>() || matches!(kind, TargetKind::Etcd(_)) && error.is::<Unfinished>()
     };
     let mut repeats = 0..3;
     loop {
