@@ -283,11 +283,12 @@ impl Backend {
         self.shared.is_stopping.store(true, Ordering::Relaxed);
     }
 
-    /// Returns the hash of the whole file.
-    pub fn hash(&self) -> Result<u32, Status> {
+    /// Returns the hash of the whole file. Gives up once `is_wanted` returns false.
+    pub fn hash(&self, is_wanted: &dyn Fn() -> bool) -> Result<u32, Status> {
         self.flush_for_client()?;
         let _timer = self.shared.metrics.hash_seconds.start_timer();
-        schema::hash(&self.shared.db.begin_read()).map_err(unknown)
+        let hash = schema::hash(&self.shared.db.begin_read(), is_wanted).map_err(unknown)?;
+        hash.ok_or_else(|| Status::cancelled("context canceled"))
     }
 
     /// Returns the size of a consistent copy of the file, and a reader for it.

@@ -149,6 +149,6 @@ pub(crate) fn read_facts(txn: &ReadTxn) {
     let _ = schema::read_storage_version(txn);
     let _ = schema::read_downgrade(txn);
     let _ = schema::read_status(txn);
-    let _ = schema::hash(txn);
+    let _ = schema::hash(txn, &|| true);
     let _ = schema::snapshot_hash(txn);
 }

@@ -126,7 +126,7 @@ pub(super) async fn defragment(member: &Member, request: Request) -> Result<Resp
 
 pub(super) async fn hash(member: &Member, request: Request) -> Result<Response, Status> {
     rights::unary::<HashRequest>(member, request).await?;
-    let hash = member.run_maintenance(|member, _| member.backend().hash()).await?;
+    let hash = member.run_maintenance(|member, is_wanted| member.backend().hash(is_wanted)).await?;
     Ok(grpc::reply_message(&HashResponse { header: Some(member.header()), hash }))
 }
 

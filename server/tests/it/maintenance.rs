@@ -74,7 +74,7 @@ async fn a_snapshot_is_the_db_file_and_its_hash() {
     std::fs::write(&path, &bytes).unwrap();
     let db = Db::open(&path, Options { read_only: true, ..Options::default() }).unwrap();
     let hash = node.hash(HashRequest {}).await.unwrap().hash;
-    assert_eq!(schema::hash(&db.begin_read()).unwrap(), hash);
+    assert_eq!(schema::hash(&db.begin_read(), &|| true).unwrap(), Some(hash));
 }
 
 #[tokio::test]

@@ -148,6 +148,11 @@ impl<'t> Bucket<'t> {
         Cursor { pages: self.pages(), root: self.root.clone(), path: Vec::new(), leaf: None, next: 0 }
     }
 
+    /// Returns a cursor that reads many pages ahead.
+    pub(crate) fn eager_cursor(&self) -> Cursor<'t> {
+        Cursor { pages: Pages::eager(&self.txn.store, self.txn.meta.high_water), ..self.cursor() }
+    }
+
     /// Walks the bucket from its last entry to its first.
     #[must_use]
     pub fn backward(&self) -> ReverseCursor<'t> {
@@ -158,8 +163,7 @@ impl<'t> Bucket<'t> {
     ///
     /// Reads many pages ahead, so it is meant for reading the whole bucket.
     pub fn for_each(&self, mut f: impl FnMut(&[u8], &[u8])) -> Result<()> {
-        let mut cursor = self.cursor();
-        cursor.pages = Pages::eager(&self.txn.store, self.txn.meta.high_water);
+        let mut cursor = self.eager_cursor();
         while let Some(entry) = cursor.next_entry()? {
             f(entry.key, entry.value);
         }

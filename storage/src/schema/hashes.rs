@@ -5,33 +5,42 @@ use crate::db::{self, ReadTxn};
 
 /// The hash that Maintenance.Hash returns. It covers the names and contents of all buckets, except for keys that may
 /// differ between members with the same data.
-pub fn hash(txn: &ReadTxn) -> db::Result<u32> {
-    const MAY_DIFFER: [&[u8]; 4] = [CONSISTENT_INDEX, TERM, STORAGE_VERSION, LAST_WRITTEN];
-    hash_with(txn, |bucket, key| bucket == META && MAY_DIFFER.contains(&key))
+///
+/// A large file on a slow disk takes minutes, so this gives up with `None` once `is_wanted` returns false.
+pub fn hash(txn: &ReadTxn, is_wanted: &dyn Fn() -> bool) -> db::Result<Option<u32>> {
+    hash_while(txn, &[CONSISTENT_INDEX, TERM, STORAGE_VERSION, LAST_WRITTEN], is_wanted)
 }
 
 /// The hash that `etcd-dump-db hash` prints. It equals [`hash`], except that it includes our own keys.
 pub fn hash_as_dumped(txn: &ReadTxn) -> db::Result<u32> {
-    const MAY_DIFFER: [&[u8]; 3] = [CONSISTENT_INDEX, TERM, STORAGE_VERSION];
-    hash_with(txn, |bucket, key| bucket == META && MAY_DIFFER.contains(&key))
+    hash_without(txn, &[CONSISTENT_INDEX, TERM, STORAGE_VERSION])
 }
 
 /// The hash that `etcdutl snapshot status` prints. It covers the names and contents of all buckets.
 pub fn snapshot_hash(txn: &ReadTxn) -> db::Result<u32> {
-    hash_with(txn, |_, _| false)
+    hash_without(txn, &[])
 }
 
-fn hash_with(txn: &ReadTxn, left_out: impl Fn(&[u8], &[u8]) -> bool) -> db::Result<u32> {
+fn hash_without(txn: &ReadTxn, meta_keys: &[&[u8]]) -> db::Result<u32> {
+    Ok(hash_while(txn, meta_keys, &|| true)?.expect("the hash is always wanted"))
+}
+
+/// Hashes all buckets, without the keys `left_out` of the bucket `meta`.
+fn hash_while(txn: &ReadTxn, left_out: &[&[u8]], is_wanted: &dyn Fn() -> bool) -> db::Result<Option<u32>> {
     let mut hash = 0;
     for name in txn.buckets()? {
         hash = crc32c::crc32c_append(hash, &name);
         let Some(bucket) = txn.bucket(&name)? else { continue };
-        bucket.for_each(|key, value| {
-            if !left_out(&name, key) {
-                hash = crc32c::crc32c_append(hash, key);
-                hash = crc32c::crc32c_append(hash, value);
+        let mut cursor = bucket.eager_cursor();
+        while let Some(entry) = cursor.next_entry()? {
+            if !is_wanted() {
+                return Ok(None);
             }
-        })?;
+            if name != META || !left_out.contains(&entry.key) {
+                hash = crc32c::crc32c_append(hash, entry.key);
+                hash = crc32c::crc32c_append(hash, entry.value);
+            }
+        }
     }
-    Ok(hash)
+    Ok(Some(hash))
 }

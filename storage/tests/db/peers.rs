@@ -116,13 +116,26 @@ fn a_file_with_a_freelist_is_taken_over_and_loses_it() {
     assert!(pages.contains("Freelist:   <pgid=18446744073709551615>"), "{pages}");
 }
 
+fn whole_hash(db: &Db) -> u32 {
+    schema::hash(&db.begin_read(), &|| true).unwrap().expect("it is wanted")
+}
+
+#[test]
+fn a_hash_ends_as_soon_as_it_is_no_longer_wanted() {
+    let directory = tempfile::tempdir().unwrap();
+    let db = database(&directory.path().join("db"));
+    let asked = std::cell::Cell::new(0);
+    let hash = schema::hash(&db.begin_read(), &|| asked.replace(asked.get() + 1) < 100).unwrap();
+    assert_eq!((hash, asked.get()), (None, 101));
+}
+
 #[test]
 fn etcds_tools_read_our_file_and_agree_on_its_hashes() {
     let (Some(dump), Some(etcdutl)) = (peer("tools/etcd-dump-db"), peer("3.7/etcdutl")) else { return };
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("db");
     let db = database(&path);
-    let (hash, status) = (schema::hash(&db.begin_read()).unwrap(), status_line(&db.begin_read()));
+    let (hash, status) = (whole_hash(&db), status_line(&db.begin_read()));
     assert_eq!((status.revision, status.version.as_deref()), (2999, Some("3.7.0")));
     drop(db);
     let names = String::from_utf8(schema::BUCKETS.join(&b'\n')).unwrap();
@@ -206,7 +219,7 @@ fn exchange(release: &str) {
     member.stop();
 
     let db = open(&data);
-    let before = (schema::hash(&db.begin_read()).unwrap(), model::content(&db.begin_read()));
+    let before = (whole_hash(&db), model::content(&db.begin_read()));
     let leases = schema::read_leases(&db.begin_read()).unwrap();
     assert_eq!(leases.iter().map(|lease| format!("{:016x}", lease.id)).collect::<Vec<_>>(), [lease]);
     assert_eq!(schema::read_membership(&db.begin_read()).unwrap().members.len(), 1);
@@ -225,7 +238,7 @@ fn exchange(release: &str) {
         }
         txn.commit().unwrap();
     }
-    assert_eq!((schema::hash(&db.begin_read()).unwrap(), model::content(&db.begin_read())), before);
+    assert_eq!((whole_hash(&db), model::content(&db.begin_read())), before);
     drop(db);
     assert_eq!(output(&bbolt, &["check", text(&path)]).trim(), "OK");
 
