@@ -178,7 +178,7 @@ mod tests {
     #[test]
     fn a_compaction_of_an_empty_store_shadows_the_current_hash_as_in_etcd() {
         let mut keyspace = Keyspace::new();
-        keyspace.compact(0).unwrap().expect("no other compaction is running").run().unwrap();
+        keyspace.compact(0).unwrap().expect("no other compaction is running").run(&|| true).unwrap();
         keyspace.write().put(b"key", b"value", 0);
         keyspace.publish();
         let reader = keyspace.reader();

@@ -116,14 +116,8 @@ impl HashJob {
 
     /// Computes the hash, stores it for [`crate::Reader::hash`], and lets the removal continue. It takes up to a second
     /// for a million versions, so do not call it on the apply thread. It fails if a value cannot be read from the db
-    /// file.
-    pub fn run(self) -> Result<RevisionHash, ValueError> {
-        self.run_while(&|| true)
-    }
-
-    /// Does the same as [`HashJob::run`], but gives up once `is_wanted` returns false. Reading all cold values may take
-    /// minutes.
-    pub fn run_while(self, is_wanted: &dyn Fn() -> bool) -> Result<RevisionHash, ValueError> {
+    /// file. Reading all cold values may take minutes, so it gives up once `is_wanted` returns false.
+    pub fn run(self, is_wanted: &dyn Fn() -> bool) -> Result<RevisionHash, ValueError> {
         let HashJob { published, compacted, revision, shared, .. } = &self;
         let hash = hash(published, *compacted, *revision, TombstoneRule::Tombstones, shared, is_wanted)?;
         let mut hashes = self.shared.hashes.lock();

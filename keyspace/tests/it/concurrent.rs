@@ -44,7 +44,7 @@ fn write(mut keyspace: Keyspace, random: &mut StdRng) {
             if let Ok(Some(job)) = keyspace.compact(revision) {
                 keyspace.publish();
                 assert_eq!(keyspace.compact_step(10), CompactStep::Waiting);
-                job.run().unwrap();
+                job.run(&|| true).unwrap();
             }
         }
         keyspace.publish();

@@ -31,7 +31,7 @@ fn write(txn: &mut WriteTxn<'_>, command: &str) {
 }
 
 fn compact(keyspace: &mut Keyspace, revision: i64) {
-    keyspace.compact(revision).unwrap().expect("no other compaction is running").run().unwrap();
+    keyspace.compact(revision).unwrap().expect("no other compaction is running").run(&|| true).unwrap();
     keyspace.publish();
     while !matches!(keyspace.compact_step(7), CompactStep::Finished(..)) {}
 }
@@ -82,7 +82,7 @@ fn a_hash_that_is_given_up_is_not_stored_and_lets_the_compaction_go_on() {
         write(&mut keyspace.write(), "put a 2000000 0");
     }
     let asked = std::cell::Cell::new(0);
-    let hashed = keyspace.compact(4).unwrap().unwrap().run_while(&|| asked.replace(asked.get() + 1) == 0);
+    let hashed = keyspace.compact(4).unwrap().unwrap().run(&|| asked.replace(asked.get() + 1) == 0);
     assert_eq!((hashed, asked.get()), (Err(ValueError::Cancelled), 2));
     assert_eq!(keyspace.reader().hashes(), []);
     keyspace.publish();
@@ -96,7 +96,7 @@ fn compaction_progress_does_not_change_the_hash() {
     for command in ["put a 1 0", "put a 2 0", "put b 1 0", "delete b -", "put a 3 0"] {
         write(&mut keyspace.write(), command);
     }
-    keyspace.compact(5).unwrap().expect("no other compaction is running").run().unwrap();
+    keyspace.compact(5).unwrap().expect("no other compaction is running").run(&|| true).unwrap();
     // A compaction would now keep nothing, so the entries that the previous one has kept still count.
     write(&mut keyspace.write(), "delete a -");
     keyspace.publish();

@@ -341,7 +341,7 @@ impl KeyspaceAndModel {
             Ok(gone) => gone,
             Err(error) => return assert_eq!(result.err(), Some(error)),
         };
-        result.expect("the model accepts it").expect("no other compaction is running").run().unwrap();
+        result.expect("the model accepts it").expect("no other compaction is running").run(&|| true).unwrap();
         self.keyspace.publish();
         if self.unfinished.iter().any(|(applied, ..)| applied.range_sizes().next().is_some()) {
             assert_eq!(self.keyspace.compact_step(1), CompactStep::Waiting, "ranges need the old versions");

@@ -229,7 +229,7 @@ impl Compaction {
 
     fn begin(&mut self) -> Option<RunningCompaction> {
         let CompactionRequest { revision, hash, done } = self.waiting.pop_front()?;
-        if let Some(Err(error)) = hash.map(|hash| hash.run_while(&|| !self.backend.is_stopping()))
+        if let Some(Err(error)) = hash.map(|hash| hash.run(&|| !self.backend.is_stopping()))
             && error != ValueError::Cancelled
         {
             tracing::error!(%error, revision, "cannot hash the keys for a comparison with other members");

@@ -286,7 +286,7 @@ mod tests {
     fn members_with_an_emptied_store_agree_before_and_after_its_compaction() {
         let mut keyspace = forebay_keyspace::Keyspace::new();
         keyspace.write().put(b"a", b"1", 0);
-        keyspace.compact(2).unwrap().unwrap().run().unwrap();
+        keyspace.compact(2).unwrap().unwrap().run(&|| true).unwrap();
         keyspace.publish();
         while keyspace.compacting().next().is_some() {
             keyspace.compact_step(100);
@@ -294,7 +294,7 @@ mod tests {
         keyspace.write().delete_range(&forebay_proto::KeyRange::Key("a".into()));
         keyspace.publish();
         let (lagging, _) = keyspace.reader().hash(3).unwrap();
-        let compacted = keyspace.compact(3).unwrap().unwrap().run().unwrap();
+        let compacted = keyspace.compact(3).unwrap().unwrap().run(&|| true).unwrap();
         assert!(lagging.hash != compacted.hash && lagging.compact_revision == compacted.compact_revision);
         for (own, other) in [(lagging, compacted), (compacted, lagging)] {
             let answers = |hash| PeerHashes::from_iter([(2, answer(3, 2, hash))]);
