@@ -20,7 +20,7 @@ mod watch;
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use forebay_edge::{Body, BoxError, Meter, Response, grpc};
+use forebay_edge::{Body, Meter, Response, grpc};
 use forebay_keyspace::eval;
 use forebay_policies::Rpc;
 use forebay_proto::{
@@ -28,10 +28,8 @@ use forebay_proto::{
     etcdserverpb::{RangeRequest, RequestOp, ResponseHeader, TxnRequest, TxnResponse, request_op::Request},
     methods::{Method, Scope, Shape},
 };
-use futures::{FutureExt as _, stream};
+use futures::FutureExt as _;
 use http::{HeaderMap, header::CONTENT_LENGTH, request::Parts};
-use http_body::Frame;
-use http_body_util::StreamBody;
 use prost::Message as _;
 use tokio::time::{self, Instant};
 
@@ -44,7 +42,7 @@ use crate::{
     response::{
         self,
         header::{header, nested_header, raise_revision, read_header, with_revision},
-        message_filter::{MessageFilter, StreamPart, inspect_messages},
+        message_filter::{inspect_messages, replace_messages},
     },
 };
 
@@ -241,26 +239,14 @@ impl RevisionTracker {
 
     /// Gives each message of a stream at least the highest known revision.
     pub(crate) fn raise_headers(&self, response: Response) -> Response {
-        if grpc::code(response.headers()).is_some() {
-            return response;
-        }
-        let opened = self.rollback_detector.position();
-        let next = move |(mut filter, tracker): (MessageFilter, RevisionTracker)| async move {
-            let passes = |head: &Bytes| {
-                let Some(response_header) = header(head) else { return true };
-                tracker.record_member_header(&response_header, &opened);
-                !is_older(&response_header, &tracker.rollback_detector.position())
-            };
-            let frame = filter.next(passes).await?.map(|part| match part {
-                StreamPart::Passed(frame) => frame,
-                StreamPart::Taken(old) => {
-                    Frame::data(with_revision(&old, tracker.rollback_detector.revision()).unwrap_or(old))
-                }
-            });
-            Ok::<_, BoxError>(frame.map(|frame| (frame, (filter, tracker))))
+        let (tracker, detector) = (self.clone(), Arc::clone(&self.rollback_detector));
+        let opened = detector.position();
+        let passes = move |head: &Bytes| {
+            let Some(response_header) = header(head) else { return true };
+            tracker.record_member_header(&response_header, &opened);
+            !is_older(&response_header, &tracker.rollback_detector.position())
         };
-        response
-            .map(|body| Body::new(StreamBody::new(stream::try_unfold((MessageFilter::new(body), self.clone()), next))))
+        replace_messages(response, passes, move |old| with_revision(&old, detector.revision()).unwrap_or(old))
     }
 
     /// Notes the revision in the last message of a current RangeStream, before the client sees it.

@@ -87,25 +87,36 @@ impl MessageFilter {
     }
 }
 
-/// Shows the head of each message to `inspect` before the message passes unchanged.
-pub(crate) fn inspect_messages(response: Response, inspect: impl Fn(&Bytes) + Send + Sync + 'static) -> Response {
+/// Shows the head of each message to `passes`, as [`MessageFilter::next`] does. `replace` gets each message that does not
+/// pass, and returns the one to send instead.
+pub(crate) fn replace_messages(
+    response: Response,
+    passes: impl Fn(&Bytes) -> bool + Send + Sync + 'static,
+    replace: impl Fn(Bytes) -> Bytes + Send + 'static,
+) -> Response {
     if grpc::code(response.headers()).is_some() {
         return response;
     }
     response.map(|body| {
-        let frames = stream::try_unfold((MessageFilter::new(body), inspect), |(mut filter, inspect)| async {
-            let passes = |head: &Bytes| {
-                inspect(head);
-                true
-            };
-            let frame = filter.next(passes).await?.map(|part| match part {
+        let state = (MessageFilter::new(body), passes, replace);
+        let frames = stream::try_unfold(state, |(mut filter, passes, replace)| async {
+            let frame = filter.next(&passes).await?.map(|part| match part {
                 StreamPart::Passed(frame) => frame,
-                StreamPart::Taken(message) => Frame::data(message),
+                StreamPart::Taken(message) => Frame::data(replace(message)),
             });
-            Ok::<_, BoxError>(frame.map(|frame| (frame, (filter, inspect))))
+            Ok::<_, BoxError>(frame.map(|frame| (frame, (filter, passes, replace))))
         });
         Body::new(StreamBody::new(frames))
     })
+}
+
+/// Shows the head of each message to `inspect` before the message passes unchanged.
+pub(crate) fn inspect_messages(response: Response, inspect: impl Fn(&Bytes) + Send + Sync + 'static) -> Response {
+    let passes = move |head: &Bytes| {
+        inspect(head);
+        true
+    };
+    replace_messages(response, passes, std::convert::identity)
 }
 
 #[cfg(test)]

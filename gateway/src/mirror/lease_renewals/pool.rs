@@ -63,8 +63,8 @@ pub(super) struct NewStream {
 }
 
 impl StreamPool {
-    /// Queues a renewal, and returns its stream. `waits_on` is the stream of the client's last renewal of this lease, if
-    /// that is not answered yet.
+    /// Queues a renewal, and returns its stream. `waits_on` is the stream of the client's last renewal of this lease,
+    /// if that is not answered yet.
     pub(super) fn enqueue(
         &mut self,
         client: ClientId,
@@ -74,14 +74,13 @@ impl StreamPool {
     ) -> (StreamId, Option<NewStream>) {
         let (lease, now, mut opened) = (request.lease, Instant::now(), None);
         if let Some(stream) = self.by_lease.get(&lease).and_then(|id| self.streams.get_mut(id))
-            && now - stream.silent_since > SILENCE_MAX
+            && stream.is_silent(now)
         {
             stream.lease = None;
             self.by_lease.remove(&lease);
         }
         // A client stays where its renewal hangs, as at etcd. Otherwise each of its repetitions would open a stream.
-        let is_silent = |stream: &PooledStream| !stream.pending.is_idle() && now - stream.silent_since > SILENCE_MAX;
-        let stuck = waits_on.filter(|id| self.streams.get(id).is_some_and(is_silent));
+        let stuck = waits_on.filter(|id| self.streams.get(id).is_some_and(|stream| stream.is_silent(now)));
         let busy = stuck.or_else(|| self.by_lease.get(&lease).or_else(|| self.by_client.get(&client)).copied());
         let id = busy.or_else(|| self.idle.pop_first()).unwrap_or_else(|| {
             let ((renewals, leases), (abort, aborted)) = (mpsc::unbounded_channel(), oneshot::channel());
@@ -170,6 +169,11 @@ impl StreamPool {
 }
 
 impl PooledStream {
+    /// Returns true if the stream has waited longer than [`SILENCE_MAX`] for a response.
+    fn is_silent(&self, now: Instant) -> bool {
+        !self.pending.is_idle() && now - self.silent_since > SILENCE_MAX
+    }
+
     fn renew(&self, lease: Option<i64>) {
         // If the stream is broken, its task closes it and fails the renewal.
         let _ = lease.map(|lease| self.renewals.send(lease));
