@@ -124,10 +124,19 @@ fn a_syntax_error_exits_with_2_and_gos_message() {
 
 #[test]
 fn an_error_about_a_url_does_not_show_its_password() {
-    for args in [["gateway", "--endpoints"], ["doctor", "--endpoints"], ["top", "--endpoint"]] {
+    for args in
+        [["gateway", "--endpoints"], ["doctor", "--endpoints"], ["top", "--endpoint"], ["server", "--listen-peer-urls"]]
+    {
         let ran = run(&[args[0], args[1], "http://root:hunter2@127.0.0.1:1"]);
         assert!(ran.stderr.contains("root:***@") && !ran.stderr.contains("hunter2"), "{}", ran.stderr);
     }
+}
+
+#[test]
+fn print_config_does_not_show_the_password_of_a_url() {
+    let ran = run(&["gateway", "--print-config", "--endpoints=http://root:hunter2@127.0.0.1:1", "--namespace=a:b@c"]);
+    assert!(ran.stdout.contains("root:***@") && !ran.stdout.contains("hunter2"), "{}", ran.stdout);
+    assert!(ran.stdout.contains("a:b@c"), "{}", ran.stdout);
 }
 
 #[test]

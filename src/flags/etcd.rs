@@ -149,8 +149,8 @@ fn environment(
                     notices.push(Notice::new(Level::Warn, message).with("variable-name", name).with("error", reason));
                 }
                 Err(reason) => problems.push(Problem {
-                    text: format!("invalid value {} for {name}: {reason}", quote(value)),
                     hint: syntax::value_hint(&flag.slot),
+                    ..Problem::new(format!("invalid value {} for {name}: {reason}", quote(value)))
                 }),
             }
         }

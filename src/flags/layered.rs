@@ -11,6 +11,7 @@ use forebay_utl::table::COLUMN_WIDTH_MAX;
 use super::{
     Environment, Failure, FailureKind, Notice, Problem, file,
     go::quote,
+    passwords::hide_passwords,
     syntax::{self, ParsedFlags},
     table::{Flag, Slot},
 };
@@ -250,6 +251,7 @@ pub fn print<S>(flags: &[Flag<S>], settings: &mut S, origins: &[Origin]) -> Stri
                 Some(show) => show(settings),
                 None => flag.slot.show(settings),
             };
+            let value = if value.contains("://") { hide_passwords(&value) } else { value };
             (format!("{}: {}", flag.name, yaml_text(&value)), origin.to_string())
         })
         .collect();

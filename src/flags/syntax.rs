@@ -53,7 +53,7 @@ fn parse_more<S>(flags: &[Flag<S>], settings: &mut S, args: &[String], set: Vec<
         }
         let body = body.trim_prefix('-');
         if body.starts_with(['-', '=']) {
-            given.errors.push(Problem { text: format!("bad flag syntax: {}", one_line(arg)), hint: None });
+            given.errors.push(Problem::new(format!("bad flag syntax: {}", one_line(arg))));
             continue;
         }
         let (name, value) = match body.split_once('=') {
@@ -156,7 +156,7 @@ fn wrong_value<S>(flag: &Flag<S>, value: &str, reason: &str) -> Problem {
     } else {
         format!("invalid value {} for flag -{}: {reason}", go::quote(value), flag.name)
     };
-    Problem { text: what, hint: value_hint(&flag.slot) }
+    Problem { hint: value_hint(&flag.slot), ..Problem::new(what) }
 }
 
 /// Describes the values that a slot accepts.
