@@ -271,9 +271,13 @@ async fn a_new_rule_for_an_agent_applies_to_the_new_watchers_of_an_open_stream()
 #[tokio::test(start_paused = true)]
 async fn a_watcher_that_tries_again_for_a_seat_uses_its_rate_once() {
     let takes = Duration::from_secs(10);
-    let setup = Setup::new(Store::new(0, 0, takes), watches("requests: 1/h, burst: 1"));
-    // One client alone would leave the last seats free.
-    let reads = join_all((0..2000).map(|n| setup.call(from(&format!("10.0.1.{}", n % 200), get("a")))));
+    // With several queues, the gateway's random seed can give the watcher an idle one, which may take a spare seat.
+    let mut policy = watches("requests: 1/h, burst: 1");
+    for level in &mut policy.levels {
+        (level.queues, level.hand_size) = (1, 1);
+    }
+    let setup = Setup::new(Store::new(0, 0, takes), policy);
+    let reads = join_all((0..500).map(|_| setup.call(from("10.0.1.1", get("a")))));
     let watch = async {
         time::sleep(takes / 100).await;
         let began = Instant::now();
