@@ -87,8 +87,8 @@ impl MessageFilter {
     }
 }
 
-/// Shows the head of each message to `passes`, as [`MessageFilter::next`] does. `replace` gets each message that does not
-/// pass, and returns the one to send instead.
+/// Shows the head of each message to `passes`, as [`MessageFilter::next`] does. `replace` gets each message that does
+/// not pass, and returns the one to send instead.
 pub(crate) fn replace_messages(
     response: Response,
     passes: impl Fn(&Bytes) -> bool + Send + Sync + 'static,
