@@ -56,14 +56,18 @@ pub struct Problem {
 }
 
 impl Problem {
-    /// Creates a problem. Its text often quotes a URL, whose password is hidden.
     pub fn new(text: impl Into<String>) -> Problem {
-        Problem { text: passwords::hide_passwords(&text.into()), hint: None }
+        Problem { text: text.into(), hint: None }
     }
 
     pub fn hint(mut self, hint: impl Into<String>) -> Problem {
         self.hint = Some(hint.into());
         self
+    }
+
+    /// The text and the hint for a terminal or a log. They often quote a URL, whose password is hidden.
+    pub fn shown(&self) -> (String, Option<String>) {
+        (passwords::hide_passwords(&self.text), self.hint.as_deref().map(passwords::hide_passwords))
     }
 
     /// Adds a hint with the choice that is most similar to `word`, or with all choices if none is similar.

@@ -67,10 +67,10 @@ pub(crate) fn idle_flag_warning(flag: &str) -> Problem {
 fn format_problems(who: &str, problems: &[Problem]) -> String {
     let prefix = if who.is_empty() { String::new() } else { format!("{who}: ") };
     let mut sentences = String::new();
-    for Problem { text, hint } in problems {
-        sentences += &format!("{prefix}{}\n", syntax::one_line(text));
+    for (text, hint) in problems.iter().map(Problem::shown) {
+        sentences += &format!("{prefix}{}\n", syntax::one_line(&text));
         if let Some(hint) = hint {
-            sentences += &format!("  {}\n", syntax::one_line(hint));
+            sentences += &format!("  {}\n", syntax::one_line(&hint));
         }
     }
     sentences
@@ -89,5 +89,11 @@ mod tests {
     fn a_problem_is_one_line_and_its_hint_another() {
         let problem = Problem::new("no \u{1b}[31msuch\nflag: é").hint("try\r\nthis");
         assert_eq!(format_problems("up", &[problem]), "up: no \\u{1b}[31msuch\\nflag: é\n  try\\r\\nthis\n");
+    }
+
+    #[test]
+    fn passwords_are_hidden_in_the_text_and_in_the_hint() {
+        let problem = Problem { text: "bad htp://u:pw@a".to_owned(), hint: Some("write http://u:pw@a".to_owned()) };
+        assert_eq!(format_problems("", &[problem]), "bad htp://u:***@a\n  write http://u:***@a\n");
     }
 }

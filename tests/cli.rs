@@ -134,9 +134,11 @@ fn an_error_about_a_url_does_not_show_its_password() {
 
 #[test]
 fn print_config_does_not_show_the_password_of_a_url() {
-    let ran = run(&["gateway", "--print-config", "--endpoints=http://root:hunter2@127.0.0.1:1", "--namespace=a:b@c"]);
-    assert!(ran.stdout.contains("root:***@") && !ran.stdout.contains("hunter2"), "{}", ran.stdout);
-    assert!(ran.stdout.contains("a:b@c"), "{}", ran.stdout);
+    for endpoints in ["--endpoints=http://root:hunter2@127.0.0.1:1", "--endpoints=root:hunter2@127.0.0.1:1"] {
+        let ran = run(&["gateway", "--print-config", endpoints, "--namespace=a:b@c"]);
+        assert!(ran.stdout.contains("root:***@") && !ran.stdout.contains("hunter2"), "{}", ran.stdout);
+        assert!(ran.stdout.contains("a:b@c"), "{}", ran.stdout);
+    }
 }
 
 #[test]

@@ -133,7 +133,7 @@ fn report_failure(role: &Role, failure: Failure) -> ExitCode {
     for notice in &failure.notices {
         logger.notice(notice);
     }
-    for Problem { text, hint } in failure.problems {
+    for (text, hint) in failure.problems.iter().map(Problem::shown) {
         let hint = hint.map(|hint| ("hint", hint));
         if failure.kind == FailureKind::Conflict {
             logger.write(Level::Fatal, &text, &hint.into_iter().collect::<Vec<_>>());

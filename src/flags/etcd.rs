@@ -148,10 +148,7 @@ fn environment(
                     let message = "invalid value for an environment variable of an older release - ignoring";
                     notices.push(Notice::new(Level::Warn, message).with("variable-name", name).with("error", reason));
                 }
-                Err(reason) => problems.push(Problem {
-                    hint: syntax::value_hint(&flag.slot),
-                    ..Problem::new(format!("invalid value {} for {name}: {reason}", quote(value)))
-                }),
+                Err(reason) => problems.push(syntax::invalid_value(&flag.slot, value, name, &reason)),
             }
         }
     }

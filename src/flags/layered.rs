@@ -147,10 +147,12 @@ pub fn load<S: Default>(
     for variable in variables {
         match flags[variable.index].slot.set(&mut settings, variable.value) {
             Ok(()) => mark(flags, &mut origins, variable.index, Origin::Variable(variable.name)),
-            Err(reason) => problems.push(Problem {
-                hint: syntax::value_hint(&flags[variable.index].slot),
-                ..Problem::new(format!("invalid value {} for {}: {reason}", quote(variable.value), variable.name))
-            }),
+            Err(reason) => problems.push(syntax::invalid_value(
+                &flags[variable.index].slot,
+                variable.value,
+                &variable.name,
+                &reason,
+            )),
         }
     }
     unknown_variables(flags, sources, env, &mut notices);
@@ -251,7 +253,9 @@ pub fn print<S>(flags: &[Flag<S>], settings: &mut S, origins: &[Origin]) -> Stri
                 Some(show) => show(settings),
                 None => flag.slot.show(settings),
             };
-            let value = if value.contains("://") { hide_passwords(&value) } else { value };
+            // An endpoint needs no scheme. Other values, such as key prefixes, may only look like a password.
+            let is_url = value.contains("://") || flag.name == "endpoints";
+            let value = if is_url { hide_passwords(&value) } else { value };
             (format!("{}: {}", flag.name, yaml_text(&value)), origin.to_string())
         })
         .collect();

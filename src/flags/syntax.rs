@@ -148,19 +148,20 @@ fn unknown<S>(flags: &[Flag<S>], name: &str) -> Problem {
 }
 
 fn wrong_value<S>(flag: &Flag<S>, value: &str, reason: &str) -> Problem {
-    let what = if matches!(
-        flag.slot,
-        Slot::Bool(_) | Slot::Other(ValueSyntax::Bool, _) | Slot::Unused(ValueSyntax::Bool, _)
-    ) {
-        format!("invalid boolean value {} for -{}: {reason}", go::quote(value), flag.name)
-    } else {
-        format!("invalid value {} for flag -{}: {reason}", go::quote(value), flag.name)
-    };
-    Problem { hint: value_hint(&flag.slot), ..Problem::new(what) }
+    if matches!(flag.slot, Slot::Bool(_) | Slot::Other(ValueSyntax::Bool, _) | Slot::Unused(ValueSyntax::Bool, _)) {
+        let text = format!("invalid boolean value {} for -{}: {reason}", go::quote(value), flag.name);
+        return Problem { text, hint: value_hint(&flag.slot) };
+    }
+    invalid_value(&flag.slot, value, &format!("flag -{}", flag.name), reason)
+}
+
+/// The problem with a value that a slot refused. `source` names the flag or the variable.
+pub(super) fn invalid_value<S>(slot: &Slot<S>, value: &str, source: &str, reason: &str) -> Problem {
+    Problem { text: format!("invalid value {} for {source}: {reason}", go::quote(value)), hint: value_hint(slot) }
 }
 
 /// Describes the values that a slot accepts.
-pub fn value_hint<S>(slot: &Slot<S>) -> Option<String> {
+fn value_hint<S>(slot: &Slot<S>) -> Option<String> {
     let hint = match slot {
         Slot::Bool(_) | Slot::Other(ValueSyntax::Bool, _) | Slot::Unused(ValueSyntax::Bool, _) => "write true or false",
         Slot::Duration(_) | Slot::Unused(ValueSyntax::Duration, _) => {

@@ -102,11 +102,11 @@ pub fn top(args: &[String]) -> Result<ExitCode, Problem> {
                 String::new()
             }
             // The last figures stay, because they may show what brought the gateway down.
-            Err(Problem { text, .. }) => {
+            Err(problem) => {
                 format!(
                     "These figures are {} s old; still trying: {}\n",
                     fetched_at.elapsed().as_secs(),
-                    one_line(&text)
+                    one_line(&problem.shown().0)
                 )
             }
         };

@@ -3,17 +3,21 @@
 use super::{CONSISTENT_INDEX, LAST_WRITTEN, META, STORAGE_VERSION, TERM};
 use crate::db::{self, ReadTxn};
 
+/// The keys of the bucket `meta` that may differ between members with the same data. Only the last one is ours.
+const MAY_DIFFER: [&[u8]; 4] = [CONSISTENT_INDEX, TERM, STORAGE_VERSION, LAST_WRITTEN];
+
 /// The hash that Maintenance.Hash returns. It covers the names and contents of all buckets, except for keys that may
 /// differ between members with the same data.
 ///
 /// A large file on a slow disk takes minutes, so this gives up with `None` once `is_wanted` returns false.
 pub fn hash(txn: &ReadTxn, is_wanted: &dyn Fn() -> bool) -> db::Result<Option<u32>> {
-    hash_while(txn, &[CONSISTENT_INDEX, TERM, STORAGE_VERSION, LAST_WRITTEN], is_wanted)
+    hash_while(txn, &MAY_DIFFER, is_wanted)
 }
 
 /// The hash that `etcd-dump-db hash` prints. It equals [`hash`], except that it includes our own keys.
 pub fn hash_as_dumped(txn: &ReadTxn) -> db::Result<u32> {
-    hash_without(txn, &[CONSISTENT_INDEX, TERM, STORAGE_VERSION])
+    let [of_etcd @ .., _] = MAY_DIFFER;
+    hash_without(txn, &of_etcd)
 }
 
 /// The hash that `etcdutl snapshot status` prints. It covers the names and contents of all buckets.
@@ -43,4 +47,25 @@ fn hash_while(txn: &ReadTxn, left_out: &[&[u8]], is_wanted: &dyn Fn() -> bool) -
         }
     }
     Ok(Some(hash))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use super::*;
+    use crate::schema::{KEY, tests::scratch};
+
+    #[test]
+    fn a_hash_ends_as_soon_as_it_is_no_longer_wanted() {
+        let (_dir, db) = scratch();
+        let mut txn = db.begin_write().unwrap();
+        for key in 0..1000_u32 {
+            txn.bucket(KEY).unwrap().put(&key.to_be_bytes(), b"value").unwrap();
+        }
+        txn.commit().unwrap();
+        let asked = Cell::new(0);
+        let hash = hash(&db.begin_read(), &|| asked.replace(asked.get() + 1) < 100).unwrap();
+        assert_eq!((hash, asked.get()), (None, 101));
+    }
 }

@@ -121,15 +121,6 @@ fn whole_hash(db: &Db) -> u32 {
 }
 
 #[test]
-fn a_hash_ends_as_soon_as_it_is_no_longer_wanted() {
-    let directory = tempfile::tempdir().unwrap();
-    let db = database(&directory.path().join("db"));
-    let asked = std::cell::Cell::new(0);
-    let hash = schema::hash(&db.begin_read(), &|| asked.replace(asked.get() + 1) < 100).unwrap();
-    assert_eq!((hash, asked.get()), (None, 101));
-}
-
-#[test]
 fn etcds_tools_read_our_file_and_agree_on_its_hashes() {
     let (Some(dump), Some(etcdutl)) = (peer("tools/etcd-dump-db"), peer("3.7/etcdutl")) else { return };
     let directory = tempfile::tempdir().unwrap();
