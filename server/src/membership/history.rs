@@ -10,6 +10,8 @@
 //! | a learner that was moved is a voter | etcd 3.4.23; it and 3.5.1 have this error in the v2 store |
 //! | it lists the members of the cluster of a backup | a restore by etcdctl 3.4, then an etcd before 3.5.26 |
 //! | members have no client URLs | etcd 3.5.1, for members that existed before it joined |
+//! | a member that `--force-new-cluster` removed does not count as removed | etcd 3.5.1 |
+//! | there is no cluster version | `etcdctl backup --with-v3` |
 //! | a member is removed by an entry after the file's index | etcd 3.4, which saves that index only with keys |
 //!
 //! Later patch releases of 3.5 repair promotions and restores. This module repairs all of them, when a member starts
@@ -98,13 +100,16 @@ pub(crate) fn members_in_snapshot(snapshot: &Snapshot) -> Option<Membership> {
     Some(membership)
 }
 
-/// Takes over the name and client URLs that a member has published.
+/// Takes over the cluster version, or the name and client URLs that a member has published.
 fn announce(from_log: &mut Membership, data: Bytes) {
     if data.is_empty() || data.len() > ANNOUNCEMENT_BYTES_MAX {
         return;
     }
-    let Ok(InternalRaftRequest { cluster_member_attr_set: Some(set), .. }) = read_entry(data) else { return };
-    let ClusterMemberAttrSetRequest { member_id, member_attributes } = set;
+    let Ok(InternalRaftRequest { cluster_member_attr_set, cluster_version_set, .. }) = read_entry(data) else { return };
+    if let Some(set) = cluster_version_set {
+        from_log.cluster_version = Some(set.ver);
+    }
+    let Some(ClusterMemberAttrSetRequest { member_id, member_attributes }) = cluster_member_attr_set else { return };
     if let Some(member) = from_log.members.iter_mut().find(|member| member.id == member_id) {
         let attributes = member_attributes.unwrap_or_default();
         (member.name, member.client_urls) = (attributes.name, attributes.client_urls);
@@ -148,6 +153,18 @@ pub(crate) fn repair(state: &mut StoredState, from_log: &Membership) -> Vec<Back
     for id in state.membership.removed.extract_if(.., |id| !from_log.removed.contains(id)) {
         ops.push(BackendOp::Delete { bucket: schema::MEMBERS_REMOVED, key: schema::member_key(id) });
     }
+    // Otherwise such a member could come back as a leader, and replace the data by that of its old cluster.
+    for &id in &from_log.removed {
+        if !state.membership.removed.contains(&id) {
+            state.membership.removed.push(id);
+            ops.push(BackendOp::Put(schema::removed_member(id)));
+        }
+    }
+    // Otherwise the cluster would count as new, and get a version that locks out its etcd.
+    if let (None, Some(version)) = (&state.membership.cluster_version, &from_log.cluster_version) {
+        state.membership.cluster_version = Some(version.clone());
+        ops.push(BackendOp::Put(schema::cluster_version(version)));
+    }
     for from_log in &from_log.members {
         let stored = state.membership.members.iter_mut().find(|member| member.id == from_log.id);
         let repaired = match &stored {
@@ -178,7 +195,9 @@ fn merged(stored: &MemberRecord, from_log: &MemberRecord) -> MemberRecord {
 
 #[cfg(test)]
 mod tests {
-    use forebay_proto::raftpb::ConfChangeType;
+    use std::assert_matches;
+
+    use forebay_proto::{membershippb::ClusterVersionSetRequest, raftpb::ConfChangeType};
 
     use super::*;
 
@@ -270,6 +289,30 @@ mod tests {
         assert_eq!(state.membership, from_log);
         let removal = ConfChange::decode(change(9, ConfChangeType::ConfChangeRemoveNode, 2, "").data.unwrap()).unwrap();
         assert!(change::decide(&state.membership, &removal, &LearnerLimit::default()).is_ok());
+    }
+
+    #[test]
+    fn a_removal_that_only_the_log_has_is_written_to_the_db_file() {
+        let from_log = Membership { members: vec![member(1, false)], removed: vec![3, 2], cluster_version: None };
+        let mut state = StoredState::empty();
+        state.membership = Membership { removed: vec![3], ..from_log.clone() };
+        assert_matches!(&repair(&mut state, &from_log)[..], [BackendOp::Put(put)] if *put == schema::removed_member(2));
+        assert_eq!(state.membership, from_log);
+    }
+
+    #[test]
+    fn a_db_file_without_a_cluster_version_gets_the_last_one_that_was_applied() {
+        let log = [(1, "3.0.0"), (2, "3.4.0"), (3, "3.5.0")].map(|(index, version)| {
+            let set = ClusterVersionSetRequest { ver: version.into() };
+            let request = InternalRaftRequest { cluster_version_set: Some(set), ..Default::default() };
+            Entry { data: crate::apply::old_announcement(index, &request), ..announced(index, 1) }
+        });
+        let from_log = |applied| members(None, &log, applied, &Membership::default(), 1).unwrap();
+        let mut state = StoredState::empty();
+        let repairs = repair(&mut state, &from_log(2));
+        assert_matches!(&repairs[..], [BackendOp::Put(put)] if *put == schema::cluster_version("3.4.0"));
+        assert!(repair(&mut state, &from_log(3)).is_empty(), "a stored version stays");
+        assert_eq!(state.membership.cluster_version.as_deref(), Some("3.4.0"));
     }
 
     #[test]
