@@ -356,11 +356,9 @@ fn serve(
     file_metrics::register_certificates(certificates.clone(), registry)?;
     let max_message_bytes = options.max_message_bytes;
     let http = HttpHandler::new(grpc.clone(), probes.clone(), options.clone(), registry)?;
-    // The doctor of this process asks in JSON, even if clients may not.
-    let own_http = match options.json {
-        true => http.clone(),
-        false => HttpHandler::new(grpc.clone(), probes, HttpOptions { json: true, ..options }, &Registry::new())?,
-    };
+    // The doctor of this process asks in JSON and for `localhost`, even if clients may not.
+    let own_options = HttpOptions { json: true, hosts: Vec::new(), ..options };
+    let own_http = HttpHandler::new(grpc.clone(), probes, own_options, &Registry::new())?;
     let doctor = LiveDoctor::new(&url, own_http, upstream_tls, certificates);
     let handlers = PortHandlers { grpc, max_message_bytes, http, admission, doctor };
     Ok(Ports::serve(bound, tls.as_ref(), &handlers, limits, GRACE))

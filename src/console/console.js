@@ -370,8 +370,8 @@ function loadChart() {
 }
 
 function methods() {
-  const rows = (now().page.get('grpc_server_started_total') || [])
-    .map(([labels]) => [labels.grpc_method, rate('grpc_server_started_total', own => own.grpc_method === labels.grpc_method)])
+  const rows = [...new Set((now().page.get('grpc_server_started_total') || []).map(([labels]) => labels.grpc_method))]
+    .map(method => [method, rate('grpc_server_started_total', own => own.grpc_method === method)])
     .filter(([, value]) => value > 0).sort((a, b) => b[1] - a[1]).slice(0, 12);
   return table(['METHOD', 'REQ/s'], rows.map(([name, value]) => [name, number(value, count(value))]), 'no calls lately');
 }

@@ -190,7 +190,7 @@ fn connector(tls: Option<&ClientOptions>, protocol: &'static str) -> anyhow::Res
 
 /// Passes a request to this process, as from a client without a user.
 async fn within(http: &HttpHandler, request: http::request::Builder, body: String) -> anyhow::Result<HttpResponse> {
-    // A gateway neither limits these calls nor counts them as load.
+    // A gateway does not limit these calls, and shows them as those of an admin.
     let request = request.header(HOST, "localhost").extension(OwnCall).body(Body::full(body))?;
     read(if request.method() == Method::POST { http.client(request).await } else { http.metrics(request).await }).await
 }

@@ -22,6 +22,15 @@ async fn a_web_page_cannot_call_grpc_past_the_host_whitelist() {
 }
 
 #[tokio::test]
+async fn the_host_whitelist_does_not_refuse_the_checks_of_the_process_itself() {
+    let dir = tempfile::tempdir().unwrap();
+    let member = Role::member(dir.path(), &dir.path().join("data"), "http", &["--host-whitelist=127.0.0.1"]);
+    let get = "GET /forebay/v1/doctor HTTP/1.1\r\nHost: 127.0.0.1\r\nConnection: close\r\n\r\n";
+    let findings = exchange(TcpStream::connect(("127.0.0.1", member.port)).await.unwrap(), get).await;
+    assert!(findings.contains("\"findings\":[") && !findings.contains("whitelist"), "{findings}");
+}
+
+#[tokio::test]
 async fn a_url_that_is_given_for_grpc_and_for_http_serves_both() {
     let (dir, port) = (tempfile::tempdir().unwrap(), free_port());
     let flags = ["client", "client-http"].map(|kind| format!("--listen-{kind}-urls=http://127.0.0.1:{port}"));

@@ -240,16 +240,18 @@ fn quorum(facts: &Facts) -> Option<Finding> {
     // gateway knows.
     let behind = facts.endpoints.iter().map(|endpoint| endpoint.upstream().len()).max().filter(|known| *known > 0);
     let next = ctl(facts, "member list -w table");
+    let unreached_peer = facts.endpoints.iter().find_map(|endpoint| {
+        let id = endpoint.unreached_peers().first().copied().or_else(|| endpoint.unseen_peer())?;
+        Some(format!("{} does not reach member {id:x}, which is down or was removed", endpoint.url))
+    });
+    // A gateway may know only one member or a load balancer, and then notices no member that is down.
+    let behind = behind.filter(|known| *known > 1 || unreached_peer.is_none() || !upstream_urls(facts).1.is_empty());
     let Some(voters) = listed.or(behind) else {
-        let unreached = |endpoint: &Endpoint| {
-            let id = endpoint.unreached_peers().first().copied().or_else(|| endpoint.unseen_peer())?;
-            Some(format!("{} does not reach member {id:x}, which is down or was removed", endpoint.url))
-        };
         let mut refusals = facts.endpoints.iter().filter_map(|endpoint| endpoint.refused.as_deref()).peekable();
         let may_need_user = without_json(facts).is_none() && (refusals.peek().is_none() || refusals.any(is_about_auth));
         let next = if may_need_user { facts.access.doctor_as_root(&all(facts)) } else { next };
         let status_table = ctl(facts, "endpoint status -w table");
-        return Some(match facts.endpoints.iter().find_map(unreached) {
+        return Some(match unreached_peer {
             Some(evidence) => warn("members", evidence, next),
             None if statuses(facts).next().is_some() && statuses(facts).all(|(_, status)| status.is_learner) => {
                 skip("members", "a learner does not show the list of members; add a voter to --endpoints", status_table)

@@ -97,6 +97,21 @@ fn a_lost_endpoint_of_a_gateway_that_is_no_voter_does_not_count_against_the_majo
 }
 
 #[test]
+fn without_a_list_a_gateway_with_one_endpoint_does_not_hide_a_member_that_is_down() {
+    let members = |gateway_page| {
+        found("members", |facts| {
+            facts.endpoints.truncate(2);
+            facts.endpoints.iter_mut().for_each(|endpoint| endpoint.members.clear());
+            facts.endpoints[0].page = Some(gateway_page);
+            facts.endpoints[1].page = Some(MetricsPage::parse("etcd_network_active_peers{Remote=\"f\"} 0\n"));
+        })
+    };
+    let down = members(MetricsPage::parse("forebay_gateway_upstream_connections{endpoint=\"http://lb:2379\"} 2\n"));
+    assert!(down.verdict == CheckStatus::Warn && down.evidence.contains("does not reach member f"), "{down:?}");
+    assert_eq!(members(gateway_page([2, 2, 2], "")).verdict, CheckStatus::Pass, "that member was removed");
+}
+
+#[test]
 fn a_verdict_says_if_voters_did_not_answer() {
     assert_eq!(found("versions", |facts| facts.endpoints.truncate(2)).evidence, "3.7.1 (2 of 3 voters answered)");
     assert!(found("members", |facts| facts.endpoints.truncate(2)).evidence.starts_with("m3 does not answer"));
