@@ -86,6 +86,7 @@ impl Charge {
             accounts: [None; 2],
             shadow: [None; 2],
             load: 0,
+            has_waited: false,
             is_worst_case: false,
             is_abandoned: false,
             occupies: None,
@@ -110,6 +111,7 @@ pub struct Receipt {
     /// The accounts of the rule in Shadow mode.
     shadow: ChargedAccounts,
     load: u64,
+    has_waited: bool,
     is_worst_case: bool,
     is_abandoned: bool,
     /// `None` once the slot is released.
@@ -154,8 +156,11 @@ const SHARED: u64 = 1;
 /// The retry delay if too many requests are running. The time at which one will end is unknown.
 const RETRY_OCCUPIED: Duration = Duration::from_secs(1);
 
-/// The weight of a request that waits for a rate. A share that is too small grows by this factor each round.
-const WAITING_DEMAND: u64 = 2;
+/// The weight of a request in the demand. A client that waits for a rate sends no more than the share allows, however
+/// much it wants. So it counts twice, and a share that is too small doubles each round.
+fn demand_weight(has_waited: bool) -> u64 {
+    1 + u64::from(has_waited)
+}
 
 /// This gateway's part of a rule's rates in millionths, if several gateways share the limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -243,8 +248,7 @@ impl Accounts {
         let verdict = self.required_wait(&demand, class.rule, rule, flow);
         // A request that waits for a settlement is charged again, and counts then.
         if !verdict.is_err_and(|refusal| refusal.awaits_settlement) {
-            // A client that waits for the rate sends no more than the share allows, however much it wants.
-            let weight = if verdict.is_ok_and(|wait| !wait.is_zero()) { WAITING_DEMAND } else { 1 };
+            let weight = demand_weight(verdict.is_ok_and(|wait| !wait.is_zero()));
             for rule in [class.rule].into_iter().chain(class.shadow) {
                 self.record_demand(policy.rule(rule), weight, cost.load.saturating_mul(weight));
             }
@@ -286,10 +290,10 @@ impl Accounts {
                     _ => [None; 2],
                 };
                 let Cost { load, is_worst_case, .. } = *cost;
-                ChargeDecision::Pass(
-                    wait,
-                    Receipt { accounts, shadow, load, is_worst_case, is_abandoned: false, occupies: Some(occupies) },
-                )
+                let (has_waited, occupies) = (!wait.is_zero(), Some(occupies));
+                let receipt =
+                    Receipt { accounts, shadow, load, has_waited, is_worst_case, is_abandoned: false, occupies };
+                ChargeDecision::Pass(wait, receipt)
             }
         };
         Charge { verdict, shadow: refused_by_shadow }
@@ -301,6 +305,11 @@ impl Accounts {
         for key in receipt.accounts.into_iter().chain(receipt.shadow).flatten() {
             let rule = policy.rules.iter().find(|rule| rule.key == key.0);
             let share = rule.map_or(Share::WHOLE, |rule| self.share(rule));
+            // Load that was not predicted, such as that of a txn's reads, is demand too. A rule counts it once.
+            if let Some(rule) = rule.filter(|rule| key.1 == TOTAL || rule.total.is_empty()) {
+                let unpredicted = load.saturating_sub(receipt.load);
+                self.record_demand(rule, 0, unpredicted.saturating_mul(demand_weight(receipt.has_waited)));
+            }
             let Some(account) = self.accounts.get_mut(&key) else { continue };
             // If the rule no longer exists, its load needs no correction.
             if let Some(rule) = rule {

@@ -166,14 +166,14 @@ impl<S: Handler> AdmitLayer<S> {
         if !wait.is_zero() {
             admitted.waits.rate(wait);
             shared.metrics.rate_wait.observe(wait.as_secs_f64());
+            // Otherwise calls that give up would keep their places, until the line is too long for every client.
+            admitted_call.returns_rate = true;
             if may_wait_long(&admitted) {
-                // Otherwise calls that give up would keep the places of a long line.
-                admitted_call.returns_rate = true;
                 shared.wait_long(&admitted, wait).boxed().await;
-                admitted_call.returns_rate = false;
             } else {
                 time::sleep(wait).boxed().await;
             }
+            admitted_call.returns_rate = false;
         }
         // The permit comes after the wait, because other clients may have the same address.
         if let Some((address, user)) = admitted.login() {

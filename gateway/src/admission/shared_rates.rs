@@ -24,7 +24,7 @@ use super::Admission;
 use crate::{clock::now, gateway_id::GatewayId, own_calls::gateway_client::GatewayClient};
 
 /// The time between two exchanges.
-const EXCHANGE_INTERVAL: Duration = Duration::from_secs(3);
+pub(super) const EXCHANGE_INTERVAL: Duration = Duration::from_secs(3);
 /// How long a gateway counts after it last wrote its key.
 const TTL: Duration = Duration::from_secs(15);
 /// How long a gateway that stops tries to delete its key.

@@ -241,6 +241,20 @@ fn a_gateway_whose_clients_wait_asks_for_more_than_its_share() {
 }
 
 #[test]
+fn load_that_is_known_only_afterwards_counts_once_as_demand() {
+    for limits in ["total: {load: 1k/s}", "limits: {load: 1k/s}", "limits: {load: 1k/s}, total: {load: 9k/s}"] {
+        let (now, mut limiter, client) = (start(), Limiter::new(&format!("scope: Cluster, {limits}")), user("a"));
+        let mut demand_of_txn = || {
+            let charge = limiter.ask(now, &Request::new(&client, Rpc::Txn), 10, PATIENT);
+            let ChargeDecision::Pass(_, receipt) = charge.verdict else { panic!("{charge:?}") };
+            limiter.accounts.settle(now, &limiter.policy, receipt, 1_500);
+            limiter.accounts.take_demand().values().map(|demand| demand.load).sum::<u64>()
+        };
+        assert_eq!([demand_of_txn(), demand_of_txn()], [1_500, 3_000], "{limits}: the second one waits");
+    }
+}
+
+#[test]
 fn oversized_requests_are_refused_permanently_and_lists_may_be_paged() {
     let limits = "limits: {requestBytes: 100, ops: 3, objects: 10}";
     let (now, client, keys) = (start(), user("a"), key("/a/b"));

@@ -2,13 +2,18 @@
 
 use std::{mem, sync::Arc, time::Duration};
 
-use forebay_policies::{ActualCost, ChargeDecision, Cost, Limit, Receipt, RejectReason, Request, Rpc, SeatRequest};
+use forebay_policies::{
+    ActualCost, ChargeDecision, Cost, Limit, Receipt, RejectReason, Request, Rpc, Scope, SeatRequest,
+};
 use forebay_proto::{Error, KeyRange};
 use tokio::{sync::oneshot, time};
 
 use super::WatchSession;
 use crate::{
-    admission::{Admission, WAIT_MAX, charge::sleep_while, flowcontrol::seats::Seats, refusal::RefusalReport},
+    admission::{
+        Admission, WAIT_MAX, charge::sleep_while, flowcontrol::seats::Seats, refusal::RefusalReport,
+        shared_rates::EXCHANGE_INTERVAL,
+    },
     clock::now,
     reporting::traffic_recorder::{StreamId, TrafficEntry, TrafficOutcome},
     response::watch_scanner,
@@ -16,6 +21,9 @@ use crate::{
 
 /// How long a create request may wait for its rate. The client waits too, or goes away.
 const RATE_WAIT_MAX: Duration = Duration::from_secs(3600);
+/// How far ahead a create request reserves a rate that gateways share, because a small share may grow at the next
+/// exchange. One that would wait longer asks again after each exchange, which also keeps its demand known.
+const SHARED_RATE_WAIT_MAX: Duration = EXCHANGE_INTERVAL.saturating_mul(2);
 /// The pause after a refusal by the seat queues, before the create request tries again.
 const SEAT_RETRY_PAUSE: Duration = Duration::from_millis(500);
 
@@ -85,7 +93,11 @@ impl WatchSession {
         loop {
             let policy = shared.active_policy.load_full();
             let class = policy.policy.classify(&request, &cost);
-            let charge = shared.accounts.lock().charge(now(), &policy.policy, &class, &request, &cost, RATE_WAIT_MAX);
+            let (wait_max, pause_max) = match policy.policy.rule(class.rule).scope {
+                Scope::Gateway => (RATE_WAIT_MAX, Duration::MAX),
+                Scope::Cluster => (SHARED_RATE_WAIT_MAX, EXCHANGE_INTERVAL),
+            };
+            let charge = shared.accounts.lock().charge(now(), &policy.policy, &class, &request, &cost, wait_max);
             if let Some(refusal) = charge.shadow {
                 shared.reporter.count_shadow(&policy.policy, refusal);
             }
@@ -108,7 +120,7 @@ impl WatchSession {
                 ChargeDecision::Refuse(refusal) => match (refusal.limit, refusal.retry_after) {
                     (Limit::Requests | Limit::Load, Some(after)) => {
                         report_wait(after);
-                        sleep_while(after, has_same_rates).await;
+                        sleep_while(after.min(pause_max), has_same_rates).await;
                         continue;
                     }
                     _ if self.opened_at.elapsed() < REFUSAL_AGE_MIN => {

@@ -142,6 +142,19 @@ async fn a_client_whose_lists_time_out_is_charged_for_them() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn clients_that_give_up_without_a_deadline_still_get_their_rate() {
+    let setup = &Setup::new(Store::default(), limited_to("{requests: 5/s}"));
+    // 15 puts a second, for a minute.
+    join_all((0..900).map(async |at| {
+        time::sleep(Duration::from_secs(at) / 15).await;
+        let _ = time::timeout(Duration::from_secs(1), setup.call(from("10.0.0.1", put("a", 1)))).await;
+    }))
+    .await;
+    let served = setup.store.received(PUT).len();
+    assert!((285..=315).contains(&served), "{served} puts");
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_client_with_many_waiting_requests_leaves_room_for_others_to_wait() {
     let setup = Setup::new(Store::new(0, 0, Duration::from_millis(100)), limited_to("{concurrency: 1}"));
     let puts =

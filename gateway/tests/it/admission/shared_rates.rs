@@ -4,7 +4,7 @@ use forebay_proto::etcdserverpb::{
     LeaseGrantResponse, ResponseOp, TxnRequest, TxnResponse, request_op::Request::RequestPut, response_op,
 };
 
-use super::*;
+use super::{watches::WatchClient, *};
 
 /// An upstream in which another gateway asks for the whole rate of the rule `shared`. Its key is that of
 /// the asking gateway with this suffix.
@@ -14,6 +14,9 @@ impl Service for BusyNeighbour {
     fn call(&self, request: Request) -> BoxFuture<'static, Response> {
         let suffix = self.0;
         Box::pin(async move {
+            if request.uri().path() == WATCH {
+                return watch(request);
+            }
             if !request.uri().path().ends_with("/Txn") {
                 return grpc::reply_message(&LeaseGrantResponse::default());
             }
@@ -29,8 +32,13 @@ impl Service for BusyNeighbour {
     }
 }
 
-/// Starts a gateway beside a neighbour, and sends 40 puts a second after a pause. Returns how many were refused.
-async fn refusals(neighbour: BusyNeighbour, idle_millis: u64) -> usize {
+/// Runs `client` after a pause, at a gateway that shares 100 requests a second with a neighbour.
+async fn beside<T>(
+    neighbour: BusyNeighbour,
+    on_limit: &str,
+    idle_millis: u64,
+    client: impl AsyncFnOnce(&Gateway) -> T,
+) -> T {
     let spec = "
   flowRules:
     - name: shared
@@ -39,12 +47,22 @@ async fn refusals(neighbour: BusyNeighbour, idle_millis: u64) -> usize {
       match: {}
       scope: Cluster
       total: {requests: 100/s}
-      onLimit: Reject
-";
-    let admission = AdmissionConfig { policy: policy(spec), ..AdmissionConfig::default() };
+      onLimit: ";
+    let admission = AdmissionConfig { policy: policy(&[spec, on_limit].concat()), ..AdmissionConfig::default() };
     let (gateway, _) = local_gateway(&Config { admission, ..Config::default() }, neighbour);
-    let forty_a_second = async {
+    let later = async {
         time::sleep(Duration::from_millis(idle_millis)).await;
+        client(&gateway).await
+    };
+    tokio::select! {
+        result = later => result,
+        _ = gateway.run(None) => panic!("the gateway has ended"),
+    }
+}
+
+/// Sends 40 puts a second after a pause. Returns how many were refused.
+async fn refusals(neighbour: BusyNeighbour, idle_millis: u64) -> usize {
+    let forty_a_second = async |gateway: &Gateway| {
         let mut refused = 0;
         for _ in 0..100 {
             refused += usize::from(call(&gateway.api(), put("a", 1)).await.status().0 == EXHAUSTED);
@@ -52,10 +70,26 @@ async fn refusals(neighbour: BusyNeighbour, idle_millis: u64) -> usize {
         }
         refused
     };
-    tokio::select! {
-        refused = forty_a_second => refused,
-        _ = gateway.run(None) => panic!("the gateway has ended"),
-    }
+    beside(neighbour, "Reject", idle_millis, forty_a_second).await
+}
+
+#[tokio::test(start_paused = true)]
+async fn watchers_that_come_to_an_idle_gateway_follow_its_growing_share() {
+    let create_watchers = async |gateway: &Gateway| {
+        let mut streams = Vec::new();
+        for _ in 0..600 {
+            streams.push(WatchClient::without_watchers(gateway).await);
+        }
+        // The share falls to that of an idle gateway.
+        time::sleep(Duration::from_secs(10)).await;
+        let began = Instant::now();
+        let created = join_all(streams.iter_mut().map(WatchClient::create)).await;
+        assert!(created.iter().all(|response| response.created && !response.canceled));
+        began.elapsed()
+    };
+    let took = beside(BusyNeighbour(b"-other"), "Queue", 0, create_watchers).await;
+    // It takes two minutes with the idle share, and twelve seconds with half of the rate.
+    assert!((10..25).contains(&took.as_secs()), "{took:?}");
 }
 
 #[tokio::test(start_paused = true)]

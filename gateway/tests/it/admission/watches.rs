@@ -9,7 +9,7 @@ use std::{
 };
 
 use forebay_edge::{Body, Request, Response, Service, grpc};
-use forebay_gateway::Config;
+use forebay_gateway::{Config, Gateway};
 use forebay_policies::Policy;
 use forebay_proto::etcdserverpb::{
     WatchCancelRequest, WatchCreateRequest, WatchRequest, WatchResponse, watch_request::RequestUnion,
@@ -31,7 +31,7 @@ use crate::{
 };
 
 /// The client's side of a Watch stream.
-struct WatchClient {
+pub(super) struct WatchClient {
     requests: Writer,
     responses: Reader,
 }
@@ -40,9 +40,18 @@ impl WatchClient {
     async fn open(setup: &Setup) -> WatchClient {
         let (requests, body) = Writer::new();
         requests.send(create()).await;
+        WatchClient::send(&setup.gateway, requests, body).await
+    }
+
+    pub(super) async fn without_watchers(gateway: &Gateway) -> WatchClient {
+        let (requests, body) = Writer::new();
+        WatchClient::send(gateway, requests, body).await
+    }
+
+    async fn send(gateway: &Gateway, requests: Writer, body: Body) -> WatchClient {
         let mut request = from("10.0.0.1", with_body(WATCH, body));
         request.headers_mut().insert("user-agent", "ci".parse().unwrap());
-        let response = setup.gateway.api().call(request).await;
+        let response = gateway.api().call(request).await;
         WatchClient { requests, responses: Reader::new(response.into_body()) }
     }
 
@@ -50,7 +59,7 @@ impl WatchClient {
         WatchResponse::decode(self.responses.next().await.expect("the stream goes on")).unwrap()
     }
 
-    async fn create(&mut self) -> WatchResponse {
+    pub(super) async fn create(&mut self) -> WatchResponse {
         self.requests.send(create()).await;
         self.next().await
     }
