@@ -26,6 +26,8 @@ use crate::own_calls::{caller::UpstreamCaller, credentials::GatewayUser};
 
 /// The number of keys that are compared: this many that were written last, and as many from all over the keyspace.
 const SAMPLE_KEYS: usize = 32;
+/// The number of last changes that [`compare_last_writes`] compares.
+const LAST_WRITES: usize = 4;
 /// The search for later writes makes etcd read every value. So it asks for pages of this many keys or bytes. After
 /// this many full pages, it leaves the rest to the audit.
 const SEARCH_KEYS: usize = 5_000;
@@ -53,6 +55,16 @@ pub(super) async fn compare_history(
         result = compare(caller, user, reader, pages, newest + 1).await?;
     }
     Ok(result)
+}
+
+/// Compares only the counts and the last writes, which takes a few reads and no visit of every key.
+pub(super) async fn compare_last_writes(
+    caller: &UpstreamCaller,
+    user: &mut GatewayUser,
+    reader: &MirrorReader,
+) -> Result<AuditResult, Status> {
+    let keys = last_changed_keys(reader, LAST_WRITES).into_iter().map(KeyRange::Key);
+    compare(caller, user, reader, keys.chain(reader.ranges().iter()).collect(), 0).await
 }
 
 /// Returns the pages to search, and the revision of the mirror's newest key. Returns `None` if the sample is enough.
@@ -137,7 +149,12 @@ fn sample(reader: &MirrorReader) -> BTreeSet<Bytes> {
     });
     let mut keys = sampled.expect("the current revision can be read");
     // The last writes may have been deletions.
-    let changes = reader.changes(reader.floor() + 1, reader.revision()).unwrap_or_default();
-    keys.extend(changes.iter().rev().take(SAMPLE_KEYS).map(|change| Bytes::copy_from_slice(change.version.key())));
+    keys.extend(last_changed_keys(reader, SAMPLE_KEYS));
     keys
+}
+
+/// Returns the keys of the last changes that the mirror still has.
+fn last_changed_keys(reader: &MirrorReader, count: usize) -> BTreeSet<Bytes> {
+    let changes = reader.changes(reader.floor() + 1, reader.revision()).unwrap_or_default();
+    changes.iter().rev().take(count).map(|change| Bytes::copy_from_slice(change.version.key())).collect()
 }

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use forebay_edge::blocking;
 use forebay_keyspace::mirror::{Mirror, Ranges};
 use forebay_proto::{
-    KeyRange,
+    Error, KeyRange,
     etcdserverpb::{RangeRequest, RangeResponse, WatchCreateRequest, WatchResponse},
     methods::RANGE,
     mvccpb::Event,
@@ -30,7 +30,7 @@ use super::{
     evacuation::Evacuation,
     file::MirrorFile,
     lag::Lag,
-    resume::compare_history,
+    resume::{compare_history, compare_last_writes},
     watch_protocol::{MirrorChange, ProtocolViolation, WatchError, WatchProtocol, mod_revision, sends_every_delete},
 };
 use crate::{
@@ -178,7 +178,8 @@ pub(super) async fn follow(
         pause = if tail.mirror.revision() > from { REOPEN_PAUSE } else { (pause * 2).min(REOPEN_PAUSE_MAX) };
         time::sleep(pause).await;
         let is_outage = (!was_following && reason != DENIED) || !state.caller.upstream().is_connected();
-        if is_outage && let Err(end) = tail.verify_after_outage().await {
+        let is_in_doubt = is_outage || (refusals == 0 && reason != DENIED && tail.may_have_other_history().await);
+        if is_in_doubt && let Err(end) = tail.verify_after_outage().await {
             return end;
         }
     }
@@ -387,6 +388,18 @@ impl WatchTail<'_> {
         }
     }
 
+    /// Returns true if a short comparison does not show the mirror's history at the upstream. A load balancer can switch
+    /// to a restored cluster without an outage, and then only the end of the stream is a sign of that.
+    async fn may_have_other_history(&mut self) -> bool {
+        let compared = compare_last_writes(&self.state.caller, self.gateway_user, &self.mirror.reader()).await;
+        match compared.map_err(FeedError::from) {
+            Ok(result) => result == AuditResult::Different,
+            Err(FeedError::Unreachable(_)) => true,
+            // The next stream reports a compaction or a denial.
+            Err(_) => false,
+        }
+    }
+
     /// Waits until the upstream answers again, and checks that its history is still that of the mirror.
     ///
     /// It may have been restored meanwhile, and written beyond the mirror's revision. No header shows that.
@@ -567,6 +580,8 @@ impl WatchTail<'_> {
             }
             FeedError::Unauthorised(status) => Ok(self.log_in_again(status).await?),
             end @ FeedError::Namespaces => Err(end.into()),
+            // The upstream has not reached its own compaction, so it was restored. The comparison confirms that.
+            FeedError::Unreachable(status) if Error::FutureRev.matches(&status) => Err(StreamEnd::Reopen("broken")),
             // Reads notice an unreachable upstream themselves, and a mirror that lags has its own time limit.
             FeedError::Unreachable(status) if status.code() == Code::Unavailable => Ok(()),
             _ => {

@@ -237,6 +237,34 @@ async fn b40_a_gateway_that_was_paused_during_a_restore_notices_it() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn b40_a_switch_to_a_restored_cluster_without_an_outage_is_noticed() {
+    let setup = Setup::new().await;
+    let mut stream = setup.watch(None).await;
+    stream.create(all_from(0)).await;
+    setup.etcd.put("k", "lost");
+    stream.next().await;
+    sleep(Duration::from_secs(1)).await;
+    setup.etcd.falsify("k", "restored");
+    setup.etcd.break_streams();
+    setup.etcd.put("other", "1");
+    assert_eq!(value(&setup.get("k").await), "restored");
+    assert!(stream.next().await.canceled);
+}
+
+#[tokio::test(start_paused = true)]
+async fn b40_a_rollback_below_a_compaction_is_noticed_without_a_read() {
+    let setup = Setup::new().await;
+    let mut stream = setup.watch(None).await;
+    stream.create(all_from(0)).await;
+    setup.etcd.put("k", "lost");
+    stream.next().await;
+    setup.etcd.compact(3);
+    sleep(Duration::from_secs(2)).await;
+    setup.etcd.restore(7);
+    assert!(tokio::time::timeout(Duration::from_secs(2), stream.next()).await.expect("the watcher ends").canceled);
+}
+
+#[tokio::test(start_paused = true)]
 async fn b40_a_restore_that_is_compacted_at_the_mirrors_next_revision_is_noticed() {
     let etcd = FakeEtcd::new();
     etcd.put("k", "lost");
