@@ -33,6 +33,7 @@ use super::change::{self, LearnerLimit};
 use crate::{
     apply::read_entry,
     backend::{BackendOp, state::StoredState},
+    peer::id_text,
     version,
 };
 
@@ -156,12 +157,14 @@ pub(crate) fn repair(state: &mut StoredState, from_log: &Membership) -> Vec<Back
     // Otherwise such a member could come back as a leader, and replace the data by that of its old cluster.
     for &id in &from_log.removed {
         if !state.membership.removed.contains(&id) {
+            tracing::warn!(member_id = id_text(id), "marked a member as removed in the db file, as the log does");
             state.membership.removed.push(id);
             ops.push(BackendOp::Put(schema::removed_member(id)));
         }
     }
     // Otherwise the cluster would count as new, and get a version that locks out its etcd.
     if let (None, Some(version)) = (&state.membership.cluster_version, &from_log.cluster_version) {
+        tracing::info!(cluster_version = version, "the db file has no cluster version; took it from the log");
         state.membership.cluster_version = Some(version.clone());
         ops.push(BackendOp::Put(schema::cluster_version(version)));
     }

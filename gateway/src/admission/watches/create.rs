@@ -82,7 +82,7 @@ impl WatchSession {
             return CreateOutcome::Refused(watch_scanner::cancel_reason(&Error::InvalidAuthToken.into()));
         }
         let shared = &self.admission.0;
-        let (began, mut has_waited) = (now(), false);
+        let (began, mut has_waited, mut is_counted_by_shadow) = (now(), false, false);
         let request = Request {
             keys: std::slice::from_ref(&keys),
             bytes: bytes as u64,
@@ -95,10 +95,13 @@ impl WatchSession {
             let class = policy.policy.classify(&request, &cost);
             let (wait_max, pause_max) = match policy.policy.rule(class.rule).scope {
                 Scope::Gateway => (RATE_WAIT_MAX, Duration::MAX),
-                Scope::Cluster => (SHARED_RATE_WAIT_MAX, EXCHANGE_INTERVAL),
+                // With equal pauses, a watcher that asks just after a crowd would always find the line full.
+                Scope::Cluster => (SHARED_RATE_WAIT_MAX, EXCHANGE_INTERVAL.mul_f64(rand::random_range(0.5..1.0))),
             };
             let charge = shared.accounts.lock().charge(now(), &policy.policy, &class, &request, &cost, wait_max);
-            if let Some(refusal) = charge.shadow {
+            if let Some(refusal) = charge.shadow
+                && !mem::replace(&mut is_counted_by_shadow, true)
+            {
                 shared.reporter.count_shadow(&policy.policy, refusal);
             }
             let rule = policy.policy.rule(class.rule).name.clone();

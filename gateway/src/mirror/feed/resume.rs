@@ -45,26 +45,27 @@ pub(super) async fn compare_history(
     reader: &MirrorReader,
 ) -> Result<AuditResult, Status> {
     // Sampling visits every key, so it waits until the upstream has answered.
-    let mut result = compare(caller, user, reader, reader.ranges().iter().collect(), 0).await?;
+    let mut result = compare(caller, user, reader, reader.ranges().iter().collect(), 0, REFUSALS_MAX).await?;
     if result == AuditResult::Same {
-        result = compare(caller, user, reader, sample(reader).into_iter().map(KeyRange::Key).collect(), 0).await?;
+        let keys = sample(reader).into_iter().map(KeyRange::Key).collect();
+        result = compare(caller, user, reader, keys, 0, REFUSALS_MAX).await?;
     }
     if result == AuditResult::Same
         && let Some((pages, newest)) = search_for_later_writes(reader)
     {
-        result = compare(caller, user, reader, pages, newest + 1).await?;
+        result = compare(caller, user, reader, pages, newest + 1, REFUSALS_MAX).await?;
     }
     Ok(result)
 }
 
-/// Compares only the counts and the last writes, which takes a few reads and no visit of every key.
+/// Compares only the counts and the last writes, with a few reads that are not repeated if a limit refuses them.
 pub(super) async fn compare_last_writes(
     caller: &UpstreamCaller,
     user: &mut GatewayUser,
     reader: &MirrorReader,
 ) -> Result<AuditResult, Status> {
     let keys = last_changed_keys(reader, LAST_WRITES).into_iter().map(KeyRange::Key);
-    compare(caller, user, reader, keys.chain(reader.ranges().iter()).collect(), 0).await
+    compare(caller, user, reader, keys.chain(reader.ranges().iter()).collect(), 0, 0).await
 }
 
 /// Returns the pages to search, and the revision of the mirror's newest key. Returns `None` if the sample is enough.
@@ -101,6 +102,7 @@ async fn compare(
     reader: &MirrorReader,
     ranges: Vec<KeyRange>,
     min_mod_revision: i64,
+    refusals_max: u32,
 ) -> Result<AuditResult, Status> {
     for range in ranges {
         let (key, range_end) = range.key_and_range_end();
@@ -114,7 +116,7 @@ async fn compare(
                 Ok(_) if reader.range(&request).is_err() => return Ok(AuditResult::Different),
                 Ok((other, _)) => return Ok(other),
                 // Under a rate limit, a comparison that begins anew would never reach its end.
-                Err(status) if is_limited(&status) && refusals < REFUSALS_MAX => {
+                Err(status) if is_limited(&status) && refusals < refusals_max => {
                     refusals += 1;
                     time::sleep(REFUSAL_PAUSE).await;
                 }

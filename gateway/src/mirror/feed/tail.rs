@@ -388,13 +388,15 @@ impl WatchTail<'_> {
         }
     }
 
-    /// Returns true if a short comparison does not show the mirror's history at the upstream. A load balancer can switch
-    /// to a restored cluster without an outage, and then only the end of the stream is a sign of that.
+    /// Returns true if a short comparison does not show the mirror's history at the upstream. A load balancer can
+    /// switch to a restored cluster without an outage, and then only the end of the stream is a sign of that.
     async fn may_have_other_history(&mut self) -> bool {
+        // There is no login first, because one that fails or waits would cost a token that is still valid.
         let compared = compare_last_writes(&self.state.caller, self.gateway_user, &self.mirror.reader()).await;
         match compared.map_err(FeedError::from) {
             Ok(result) => result == AuditResult::Different,
-            Err(FeedError::Unreachable(_)) => true,
+            // A limit is no sign of a restore, and must not keep the watch closed.
+            Err(FeedError::Unreachable(status)) => !is_limited(&status),
             // The next stream reports a compaction or a denial.
             Err(_) => false,
         }

@@ -260,7 +260,7 @@ async fn b40_a_rollback_below_a_compaction_is_noticed_without_a_read() {
     stream.next().await;
     setup.etcd.compact(3);
     sleep(Duration::from_secs(2)).await;
-    setup.etcd.restore(7);
+    setup.etcd.restore_behind_open_streams(7);
     assert!(tokio::time::timeout(Duration::from_secs(2), stream.next()).await.expect("the watcher ends").canceled);
 }
 
@@ -494,6 +494,19 @@ async fn a_mirror_whose_watch_is_refused_ends_its_streams_and_returns_later() {
     setup.etcd.refuse_watchers(false);
     sleep(Duration::from_secs(30)).await;
     setup.serving().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_limit_on_reads_does_not_delay_the_next_upstream_watch() {
+    let setup = Setup::new().await;
+    let mut stream = setup.watch(None).await;
+    stream.create(all_from(0)).await;
+    sleep(Duration::from_secs(1)).await;
+    setup.etcd.limit_ranges(Duration::from_secs(3600));
+    setup.etcd.break_streams();
+    setup.etcd.put("k", "next");
+    let response = tokio::time::timeout(Duration::from_millis(200), stream.next()).await.expect("an event");
+    assert_eq!(response.events.len(), 1);
 }
 
 #[tokio::test(start_paused = true)]

@@ -186,11 +186,15 @@ impl FakeEtcd {
 
     /// Replaces the store by an empty one with this cluster ID.
     pub(crate) fn restore(&self, cluster_id: u64) {
+        self.restore_behind_open_streams(cluster_id);
+        self.break_streams();
+    }
+
+    /// Like [`FakeEtcd::restore`], but open streams stay silent, as if a load balancer kept them at a frozen member.
+    pub(crate) fn restore_behind_open_streams(&self, cluster_id: u64) {
         let mut state = self.0.state.lock();
         (state.keyspace, state.hub) = empty();
         state.cluster_id = cluster_id;
-        drop(state);
-        self.break_streams();
     }
 
     /// Ends all watchers as a gateway does after a rollback of its upstream.
