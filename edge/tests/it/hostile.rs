@@ -6,7 +6,7 @@ mod memory;
 use std::{
     net::SocketAddr,
     sync::{
-        Arc,
+        Arc, LazyLock,
         atomic::{AtomicUsize, Ordering},
     },
     time::{Duration, Instant},
@@ -46,8 +46,10 @@ const LATENCY_MAX: Duration = Duration::from_secs(3);
 async fn answer(request: Request) -> Response {
     let mut trailers = grpc::trailers(&Status::ok(""));
     trailers.insert("x-end", "1".parse().unwrap());
+    // A flood makes 50,000 calls. Zeroing a new buffer for each of them would take most of a minute.
+    static ZEROS: LazyLock<Bytes> = LazyLock::new(|| vec![0; LONG].into());
     let len = if request.uri().path() == RANGE { LONG } else { 10 };
-    grpc::respond(Body::with_trailers(Bytes::from(vec![0; len]), trailers))
+    grpc::respond(Body::with_trailers(ZEROS.slice(..len), trailers))
 }
 
 async fn listen(limits: ListenerLimits, tls: Option<Acceptor>) -> SocketAddr {
