@@ -253,9 +253,8 @@ pub fn print<S>(flags: &[Flag<S>], settings: &mut S, origins: &[Origin]) -> Stri
                 Some(show) => show(settings),
                 None => flag.slot.show(settings),
             };
-            // An endpoint needs no scheme. Other values, such as key prefixes, may only look like a password.
-            let is_url = value.contains("://") || flag.name == "endpoints";
-            let value = if is_url { hide_passwords(&value) } else { value };
+            // Other values, such as key prefixes, may only look like a password.
+            let value = if value.contains("://") { hide_passwords(&value) } else { value };
             (format!("{}: {}", flag.name, yaml_text(&value)), origin.to_string())
         })
         .collect();

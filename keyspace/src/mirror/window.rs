@@ -154,6 +154,13 @@ impl MirrorReader {
         (from > self.floor()).then_some(changes)
     }
 
+    /// The last `count` changes in the window, the newest first.
+    pub fn last_changes(&self, count: usize) -> Vec<Change> {
+        let from = self.floor() + 1;
+        let batches = self.window.reader.history(from, usize::MAX);
+        batches.iter().flat_map(|batch| batch.since(from)).rev().take(count).cloned().collect()
+    }
+
     /// Evaluates a Range. See [`MirrorReader::evaluate`].
     pub fn range(&self, request: &RangeRequest) -> Result<RangeResult, MirrorReadError> {
         let range = KeyRange::new(request.key.clone(), request.range_end.clone());

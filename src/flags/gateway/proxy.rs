@@ -14,6 +14,7 @@ use crate::{
         gateway::config::GatewayConfig,
         go::{self, Duration},
         layered::{self, LayeredSettings, Origin, Sources},
+        passwords::hide_passwords,
         table::{Flag, Slot, ValueSyntax},
         url::Url,
     },
@@ -48,7 +49,7 @@ pub fn flags() -> Vec<Flag<GatewaySettings>> {
     let unused = |name, kind, because| flag(name, Unused(kind, because), "");
     let mut flags = vec![
         flag("endpoints", Other(ValueSyntax::Text, endpoints), "Endpoints of the etcd behind the gateway, separated by commas or given several times; 127.0.0.1:2379 when empty.")
-            .shown_as(|s| s.proxy.endpoints.join(",")),
+            .shown_as(|s| hide_passwords(&s.proxy.endpoints.join(","))),
         flag("listen-addr", Text(|s| &mut s.proxy.listen_addr), "Host and port where clients connect; 127.0.0.1:23790 when empty. Uses TLS with --cert-file or --auto-tls."),
         flag("advertise-client-url", Other(ValueSyntax::Text, advertise), "URL where clients reach the gateway; --listen-addr when empty.")
             .shown_as(|s| s.proxy.advertise_client_url.clone().unwrap_or_default()),

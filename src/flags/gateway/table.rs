@@ -1,7 +1,10 @@
 //! Every flag of the gateway. Where etcd or etcdctl have the same setting, the name is the same.
 
 use super::settings::{GatewaySettings, MEMBER_LIST_GATEWAY};
-use crate::flags::table::{Flag, Slot};
+use crate::flags::{
+    passwords::hide_passwords,
+    table::{Flag, Slot},
+};
 
 const UPSTREAM: &str = "Upstream";
 const CLIENTS: &str = "Clients";
@@ -17,7 +20,8 @@ pub fn flags() -> Vec<Flag<GatewaySettings>> {
     use Slot::{Bool, Choice, Int, List, Origins, Set, Text, Uint, Uint32, Urls};
     let flag = Flag::<GatewaySettings>::new;
     vec![
-        flag(UPSTREAM, "endpoints", List(|s| &mut s.endpoints), "Endpoints of the etcd behind the gateway, separated by commas: 10.0.0.1:2379,http://10.0.0.2:2379,unix:///run/etcd.sock."),
+        flag(UPSTREAM, "endpoints", List(|s| &mut s.endpoints), "Endpoints of the etcd behind the gateway, separated by commas: 10.0.0.1:2379,http://10.0.0.2:2379,unix:///run/etcd.sock.")
+            .shown_as(|s| hide_passwords(&s.endpoints.join(","))),
         flag(UPSTREAM, "discovery-srv", Text(|s| &mut s.discovery_srv), "DNS domain whose SRV records _etcd-client-ssl._tcp and _etcd-client._tcp name the endpoints. Their certificates must be valid for this domain, or with --cacert for their hosts in it."),
         flag(UPSTREAM, "discovery-srv-name", Text(|s| &mut s.discovery_srv_name), "Suffix of the SRV service names, after a hyphen."),
         flag(UPSTREAM, "insecure-discovery", Bool(|s| &mut s.insecure_discovery), "Accept endpoints without TLS from DNS."),

@@ -36,6 +36,8 @@ const SEARCH_PAGES: usize = 25;
 /// The pause after a read that the upstream has refused for a limit, and how often one read may be refused.
 const REFUSAL_PAUSE: Duration = Duration::from_millis(250);
 const REFUSALS_MAX: u32 = 20;
+/// The `min_mod_revision` that excludes no key.
+const ANY_REVISION: i64 = 0;
 
 /// Compares the mirror with the upstream's content at the mirror's revision, by counts and a sample. The comparison is
 /// skipped if the mirror's file cannot be read.
@@ -45,10 +47,11 @@ pub(super) async fn compare_history(
     reader: &MirrorReader,
 ) -> Result<AuditResult, Status> {
     // Sampling visits every key, so it waits until the upstream has answered.
-    let mut result = compare(caller, user, reader, reader.ranges().iter().collect(), 0, REFUSALS_MAX).await?;
+    let mut result =
+        compare(caller, user, reader, reader.ranges().iter().collect(), ANY_REVISION, REFUSALS_MAX).await?;
     if result == AuditResult::Same {
         let keys = sample(reader).into_iter().map(KeyRange::Key).collect();
-        result = compare(caller, user, reader, keys, 0, REFUSALS_MAX).await?;
+        result = compare(caller, user, reader, keys, ANY_REVISION, REFUSALS_MAX).await?;
     }
     if result == AuditResult::Same
         && let Some((pages, newest)) = search_for_later_writes(reader)
@@ -65,7 +68,8 @@ pub(super) async fn compare_last_writes(
     reader: &MirrorReader,
 ) -> Result<AuditResult, Status> {
     let keys = last_changed_keys(reader, LAST_WRITES).into_iter().map(KeyRange::Key);
-    compare(caller, user, reader, keys.chain(reader.ranges().iter()).collect(), 0, 0).await
+    let (ranges, refusals_max) = (keys.chain(reader.ranges().iter()).collect(), 0);
+    compare(caller, user, reader, ranges, ANY_REVISION, refusals_max).await
 }
 
 /// Returns the pages to search, and the revision of the mirror's newest key. Returns `None` if the sample is enough.
@@ -157,6 +161,5 @@ fn sample(reader: &MirrorReader) -> BTreeSet<Bytes> {
 
 /// Returns the keys of the last changes that the mirror still has.
 fn last_changed_keys(reader: &MirrorReader, count: usize) -> BTreeSet<Bytes> {
-    let changes = reader.changes(reader.floor() + 1, reader.revision()).unwrap_or_default();
-    changes.iter().rev().take(count).map(|change| Bytes::copy_from_slice(change.version.key())).collect()
+    reader.last_changes(count).iter().map(|change| Bytes::copy_from_slice(change.version.key())).collect()
 }

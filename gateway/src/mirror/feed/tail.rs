@@ -86,8 +86,6 @@ const TRIM_PAUSE: Duration = Duration::from_millis(2);
 const TRIM_DELAY_WITH_FILE: Duration = Duration::from_secs(60);
 /// Label in metrics for a stream that counted as dead.
 const STALLED: &str = "stalled";
-/// Label in metrics for a stream that the gateway's token did not allow.
-const DENIED: &str = "denied";
 /// Pause between two attempts to reach an upstream that is down.
 const OUTAGE_PAUSE: Duration = Duration::from_millis(100);
 
@@ -157,6 +155,7 @@ pub(super) async fn follow(
         // This process may have been paused during an outage.
         let was_absent = state.quorum_reads.last_round().is_some_and(|began| began.elapsed() > STALENESS_MAX);
         let was_following = state.is_following() && (!was_absent || matches!(ended, StreamEnd::Reopen(STALLED)));
+        let (was_denied, was_lost) = (matches!(ended, StreamEnd::Denied(_)), matches!(ended, StreamEnd::Reopen(_)));
         state.set_following(false);
         refusals = if matches!(ended, StreamEnd::Refused(..)) { refusals + 1 } else { 0 };
         let reason = match ended {
@@ -164,7 +163,7 @@ pub(super) async fn follow(
             StreamEnd::Rebuild(end) => return end,
             StreamEnd::OldCompaction => return tail.verify_after_outage().await.err().unwrap_or(FeedError::Compacted),
             StreamEnd::Denied(status) => match tail.log_in_again(status).await {
-                Ok(()) => DENIED,
+                Ok(()) => "denied",
                 Err(end) => return end,
             },
             StreamEnd::Reopen(reason) | StreamEnd::Refused(reason, _) => reason,
@@ -177,8 +176,8 @@ pub(super) async fn follow(
         }
         pause = if tail.mirror.revision() > from { REOPEN_PAUSE } else { (pause * 2).min(REOPEN_PAUSE_MAX) };
         time::sleep(pause).await;
-        let is_outage = (!was_following && reason != DENIED) || !state.caller.upstream().is_connected();
-        let is_in_doubt = is_outage || (refusals == 0 && reason != DENIED && tail.may_have_other_history().await);
+        let is_outage = (!was_following && !was_denied) || !state.caller.upstream().is_connected();
+        let is_in_doubt = is_outage || (was_lost && tail.may_have_other_history().await);
         if is_in_doubt && let Err(end) = tail.verify_after_outage().await {
             return end;
         }

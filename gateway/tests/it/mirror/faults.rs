@@ -239,8 +239,7 @@ async fn b40_a_gateway_that_was_paused_during_a_restore_notices_it() {
 #[tokio::test(start_paused = true)]
 async fn b40_a_switch_to_a_restored_cluster_without_an_outage_is_noticed() {
     let setup = Setup::new().await;
-    let mut stream = setup.watch(None).await;
-    stream.create(all_from(0)).await;
+    let mut stream = setup.watch_all().await;
     setup.etcd.put("k", "lost");
     stream.next().await;
     sleep(Duration::from_secs(1)).await;
@@ -254,8 +253,7 @@ async fn b40_a_switch_to_a_restored_cluster_without_an_outage_is_noticed() {
 #[tokio::test(start_paused = true)]
 async fn b40_a_rollback_below_a_compaction_is_noticed_without_a_read() {
     let setup = Setup::new().await;
-    let mut stream = setup.watch(None).await;
-    stream.create(all_from(0)).await;
+    let mut stream = setup.watch_all().await;
     setup.etcd.put("k", "lost");
     stream.next().await;
     setup.etcd.compact(3);
@@ -499,8 +497,7 @@ async fn a_mirror_whose_watch_is_refused_ends_its_streams_and_returns_later() {
 #[tokio::test(start_paused = true)]
 async fn a_limit_on_reads_does_not_delay_the_next_upstream_watch() {
     let setup = Setup::new().await;
-    let mut stream = setup.watch(None).await;
-    stream.create(all_from(0)).await;
+    let mut stream = setup.watch_all().await;
     sleep(Duration::from_secs(1)).await;
     setup.etcd.limit_ranges(Duration::from_secs(3600));
     setup.etcd.break_streams();
