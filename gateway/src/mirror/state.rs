@@ -83,6 +83,8 @@ pub(super) struct MirrorState {
     pub(super) rechecks_watches: bool,
     /// When the upstream last accepted the gateway's token in a heartbeat.
     pub(super) token_accepted_at: Mutex<Option<Instant>>,
+    /// The token of that heartbeat.
+    pub(super) gateway_identity: Mutex<CallerIdentity>,
 }
 
 /// Tells a new stream whether it can expect a mirror.
@@ -145,6 +147,7 @@ impl MirrorState {
                 auth_revision: watch::Sender::new(None),
                 past_auth_revisions: Mutex::default(),
                 token_accepted_at: Mutex::new(None),
+                gateway_identity: Mutex::default(),
             }
         })
     }

@@ -1,11 +1,12 @@
 //! Watch streams that the mirror serves.
 //!
 //! `authorizer` ends a stream when its client loses a permission. A watcher from before the mirror's window gets a
-//! `catch_up`, and `catch_up_limiter` bounds how many of those run at once.
+//! `catch_up`, `watch_access` chooses its token, and `catch_up_limiter` bounds how many catch-ups run at once.
 
 pub(super) mod authorizer;
 mod catch_up;
 pub(super) mod catch_up_limiter;
+mod watch_access;
 
 use std::{
     mem::replace,
@@ -33,7 +34,7 @@ use tokio::{
 };
 use tonic::Status;
 
-use self::{authorizer::StreamAuthorization, catch_up::catch_up};
+use self::{authorizer::StreamAuthorization, catch_up::catch_up, watch_access::WatchAccess};
 use super::{
     feed::error::FeedError,
     reads::quorum_read_request::ReadCheck,
@@ -154,7 +155,10 @@ impl WatchSource for MirroredWatch {
 
     fn catch_up(&self, wanted: FeedRequest) -> BoxStream<'static, (FeedItem, MemoryPermit)> {
         let awaited = self.awaited.get_or_init(Default::default).subscribe();
-        catch_up(Arc::clone(&self.state), self.authorization.identity().clone(), self.memory.clone(), wanted, awaited)
+        let may_use_gateway_user = !self.stream.has_unchecked_watcher.load(Ordering::Acquire)
+            && self.serving.reader.ranges().covers(&KeyRange::watched(&wanted.request));
+        let access = WatchAccess::new(self.authorization.identity().clone(), may_use_gateway_user);
+        catch_up(Arc::clone(&self.state), access, self.memory.clone(), wanted, awaited)
     }
 
     fn await_feeds(&self, revision: i64) {
@@ -166,12 +170,19 @@ impl WatchSource for MirroredWatch {
 struct StreamControl {
     opened_at: Instant,
     has_had_watcher: AtomicBool,
+    /// See [`PendingWatcher::unchecked`].
+    has_unchecked_watcher: AtomicBool,
     status: SetOnce<Status>,
 }
 
 impl StreamControl {
     fn new() -> StreamControl {
-        StreamControl { opened_at: Instant::now(), has_had_watcher: AtomicBool::new(false), status: SetOnce::new() }
+        StreamControl {
+            opened_at: Instant::now(),
+            has_had_watcher: AtomicBool::new(false),
+            has_unchecked_watcher: AtomicBool::new(false),
+            status: SetOnce::new(),
+        }
     }
 
     /// Ends the stream. Never returns, so that the client gets no response for the watcher and creates it again.
@@ -232,7 +243,7 @@ impl PendingWatcher {
             match FeedError::from(status.clone()) {
                 // The private upstream watch reports the compaction with its revision. An error has no header, so it
                 // does not show a rollback. Believe it only while the upstream watch is open.
-                FeedError::Compacted if asks_one_member && is_sure => return CreateDecision::Feed,
+                FeedError::Compacted if asks_one_member && is_sure => return self.unchecked(),
                 // A member forgets simple tokens when it restarts. The client has not noticed that, because its stream
                 // is still open. On a new stream it logs in again, but a refused watcher would be lost.
                 FeedError::Unauthorised(status)
@@ -248,7 +259,7 @@ impl PendingWatcher {
                 }
                 FeedError::Unauthorised(status) => return CreateDecision::Refuse(cancel_reason(&status)),
                 // etcd 3.5.1 refuses every txn while it has no space, also one that only reads.
-                _ if Error::NoSpace.matches(&status) => return CreateDecision::Feed,
+                _ if Error::NoSpace.matches(&status) => return self.unchecked(),
                 _ if is_first && began.elapsed() >= FIRST_WATCHER_WAIT_MAX => {
                     return self.stream.end(Error::TimeoutDueToConnectionLost.into()).await;
                 }
@@ -288,6 +299,13 @@ impl PendingWatcher {
             }
             _ => 0,
         }
+    }
+
+    /// Admits a watcher whose check has failed with an error that says nothing certain about its permission. Only its
+    /// private watch checks that, so the stream's private watches must all keep the client's token.
+    fn unchecked(&self) -> CreateDecision {
+        self.stream.has_unchecked_watcher.store(true, Ordering::Release);
+        CreateDecision::Feed
     }
 
     /// Decides how to serve a watcher that may be created. The upstream's revision is known by now. If the mirror lags,

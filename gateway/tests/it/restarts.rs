@@ -198,7 +198,12 @@ async fn a_watcher_is_created_if_only_one_member_has_the_key_of_its_jwt() {
         Config { mirror: Some(MirrorConfig { user: Some(root), ..MirrorConfig::default() }), ..Config::default() };
     let (gateway, _, registry) = tcp_gateway(&config, &cluster.urls().join(","));
     wait_for_mirror(&registry).await;
-    let token = enable_auth_and_log_in(&connect(&cluster.urls()[0]).await.unwrap()).await;
+    let direct = connect(&cluster.urls()[0]).await.unwrap();
+    for _ in 0..2 {
+        succeed(&direct, "KV/Put", pb::PutRequest { key: "k".into(), ..Default::default() }).await;
+    }
+    succeed(&direct, "KV/Compact", pb::CompactionRequest { revision: 3, physical: true }).await;
+    let token = enable_auth_and_log_in(&direct).await;
     for _ in 0..12 {
         let (requests, body) = Writer::new();
         let mut watch = with_body(WATCH, body);
@@ -207,6 +212,10 @@ async fn a_watcher_is_created_if_only_one_member_has_the_key_of_its_jwt() {
         requests.send(watch_of_k()).await;
         let created = next_response(&mut responses).await;
         assert!(!created.canceled, "{created:?}");
+        // Only a private watch can report the compaction.
+        requests.send(watch_of_k_from(2)).await;
+        assert!(next_response(&mut responses).await.created);
+        assert_eq!(next_response(&mut responses).await.compact_revision, 3);
     }
 }
 
@@ -342,6 +351,10 @@ async fn next_response(watch: &mut Reader) -> pb::WatchResponse {
 }
 
 fn watch_of_k() -> Vec<u8> {
-    let create = pb::WatchCreateRequest { key: "k".into(), ..Default::default() };
+    watch_of_k_from(0)
+}
+
+fn watch_of_k_from(start_revision: i64) -> Vec<u8> {
+    let create = pb::WatchCreateRequest { key: "k".into(), start_revision, ..Default::default() };
     pb::WatchRequest { request_union: Some(pb::watch_request::RequestUnion::CreateRequest(create)) }.encode_to_vec()
 }

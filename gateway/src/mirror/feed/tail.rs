@@ -95,6 +95,8 @@ enum StreamEnd {
     Reopen(&'static str),
     /// Another stream can continue if the gateway's user may still watch.
     Denied(Status),
+    /// The upstream could not answer the gateway's login, for example during an election.
+    LoginFailed,
     /// A limit of the upstream has refused the stream or a watcher. The texts are the label in metrics, and the reason.
     Refused(&'static str, String),
     /// The watch was ended for a compaction that took nothing from it. A gateway reports a rollback in this way, but
@@ -155,18 +157,19 @@ pub(super) async fn follow(
         // This process may have been paused during an outage.
         let was_absent = state.quorum_reads.last_round().is_some_and(|began| began.elapsed() > STALENESS_MAX);
         let was_following = state.is_following() && (!was_absent || matches!(ended, StreamEnd::Reopen(STALLED)));
-        let (was_denied, was_lost) = (matches!(ended, StreamEnd::Denied(_)), matches!(ended, StreamEnd::Reopen(_)));
+        let was_lost = matches!(ended, StreamEnd::Reopen(_));
         state.set_following(false);
         refusals = if matches!(ended, StreamEnd::Refused(..)) { refusals + 1 } else { 0 };
-        let reason = match ended {
+        let (reason, is_outage) = match ended {
             StreamEnd::Refused(_, why) if refusals >= REFUSALS_MAX => return FeedError::Refused(why),
             StreamEnd::Rebuild(end) => return end,
             StreamEnd::OldCompaction => return tail.verify_after_outage().await.err().unwrap_or(FeedError::Compacted),
             StreamEnd::Denied(status) => match tail.log_in_again(status).await {
-                Ok(()) => "denied",
+                Ok(has_logged_in) => ("denied", !has_logged_in),
                 Err(end) => return end,
             },
-            StreamEnd::Reopen(reason) | StreamEnd::Refused(reason, _) => reason,
+            StreamEnd::LoginFailed => ("denied", true),
+            StreamEnd::Reopen(reason) | StreamEnd::Refused(reason, _) => (reason, !was_following),
         };
         tracing::debug!(reason, "reopening the upstream watch");
         state.metrics.reconnected(reason);
@@ -176,7 +179,7 @@ pub(super) async fn follow(
         }
         pause = if tail.mirror.revision() > from { REOPEN_PAUSE } else { (pause * 2).min(REOPEN_PAUSE_MAX) };
         time::sleep(pause).await;
-        let is_outage = (!was_following && !was_denied) || !state.caller.upstream().is_connected();
+        let is_outage = is_outage || !state.caller.upstream().is_connected();
         let is_in_doubt = is_outage || (was_lost && tail.may_have_other_history().await);
         if is_in_doubt && let Err(end) = tail.verify_after_outage().await {
             return end;
@@ -555,6 +558,7 @@ impl WatchTail<'_> {
                 self.denied = false;
                 self.gateway_user.record_accepted();
                 *self.state.token_accepted_at.lock() = Some(Instant::now());
+                self.state.gateway_identity.lock().clone_from(self.gateway_user.identity());
                 self.state.set_following(true);
                 self.state.set_auth_revision(self.gateway_user.identity().auth_revision());
                 let missing = revision - self.mirror.revision();
@@ -579,7 +583,7 @@ impl WatchTail<'_> {
                 }
                 Ok(())
             }
-            FeedError::Unauthorised(status) => Ok(self.log_in_again(status).await?),
+            FeedError::Unauthorised(status) => self.log_in_again(status).await?.ok_or(StreamEnd::LoginFailed),
             end @ FeedError::Namespaces => Err(end.into()),
             // The upstream has not reached its own compaction, so it was restored. The comparison confirms that.
             FeedError::Unreachable(status) if Error::FutureRev.matches(&status) => Err(StreamEnd::Reopen("broken")),
@@ -592,9 +596,9 @@ impl WatchTail<'_> {
         }
     }
 
-    /// Logs in again, because the token may have expired. Fails with the error of the login, or if a permission was
-    /// denied again right after a login.
-    async fn log_in_again(&mut self, refusal: Status) -> Result<(), FeedError> {
+    /// Logs in again, because the token may have expired. Returns false if the upstream cannot answer now. Fails if
+    /// it refuses the login, or if a permission was denied again right after a login.
+    async fn log_in_again(&mut self, refusal: Status) -> Result<bool, FeedError> {
         if is_outdated_jwt(&refusal) {
             // The revision is at least one higher. Streams whose tokens are as old must not wait for the login.
             self.state.set_auth_revision(self.gateway_user.identity().auth_revision().map(|old| old.saturating_add(1)));
@@ -602,11 +606,14 @@ impl WatchTail<'_> {
         let is_final = !self.gateway_user.is_passing(&refusal) && std::mem::replace(&mut self.denied, true);
         let login = if is_final { Ok(()) } else { self.gateway_user.authenticate(&self.state.caller).await };
         self.state.set_auth_revision(self.gateway_user.identity().auth_revision());
+        if login.as_ref().is_err_and(|status| status.code() == Code::Unavailable || is_limited(status)) {
+            return Ok(false);
+        }
         login?;
         if is_final || self.gateway_user.identity().is_anonymous() {
             return Err(FeedError::Unauthorised(refusal));
         }
-        Ok(())
+        Ok(true)
     }
 }
 

@@ -1,9 +1,12 @@
 //! Private upstream watches, for client watchers that need revisions which the mirror does not have.
 //!
-//! A private watch is opened with the client's token, so the upstream checks the client's permission. The watch
-//! requests progress notifications. Without them, a watch of a range in which nothing happens would never show that it
-//! has reached the mirror's revision. Old releases answer such requests too early or not at all, so there the watch
-//! relies on periodic notifications. etcd has always sent those only to synced watchers, and behind their events.
+//! A private watch is opened with the client's token, so the upstream checks the client's permission. [`WatchAccess`]
+//! decides what follows a denial.
+//!
+//! The watch requests progress notifications. Without them, a watch of a range in which nothing happens would never
+//! show that it has reached the mirror's revision. Old releases answer such requests too early or not at all, so there
+//! the watch relies on periodic notifications. etcd has always sent those only to synced watchers, and behind their
+//! events.
 //!
 //! Memory for each message is reserved at the client's listener before the message is received. Otherwise, many clients
 //! that do not read could each keep the whole history in memory. If there is no memory, the watch is closed. It is
@@ -34,6 +37,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::Code;
 
+use super::watch_access::WatchAccess;
 use crate::{
     mirror::{
         feed::watch_protocol::{always_reports_progress, has_reliable_progress, split_unfinished},
@@ -42,7 +46,7 @@ use crate::{
         state::MirrorState,
         upstream_watch::{UNFRAGMENTED_MAX, WatchRequestSender, open, request_progress},
     },
-    own_calls::identity::CallerIdentity,
+    own_calls::identity::denial,
     response::{self, ResponsePart, ResponseReader},
 };
 
@@ -74,7 +78,7 @@ const OPEN_MAX: Duration = Duration::from_secs(5);
 /// `awaited` is a revision for which a progress notice to the client waits.
 pub(super) fn catch_up(
     state: Arc<MirrorState>,
-    identity: CallerIdentity,
+    access: WatchAccess,
     memory: RequestMemory,
     wanted: FeedRequest,
     awaited: watch::Receiver<i64>,
@@ -83,7 +87,7 @@ pub(super) fn catch_up(
     let private = PrivateWatch {
         requests_progress: false,
         state: Arc::clone(&state),
-        identity,
+        access,
         memory,
         is_lasting: wanted.lasting,
         awaited,
@@ -105,7 +109,7 @@ pub(super) fn catch_up(
 
 struct PrivateWatch {
     state: Arc<MirrorState>,
-    identity: CallerIdentity,
+    access: WatchAccess,
     memory: RequestMemory,
     /// True if the watch is needed for as long as its watcher exists.
     is_lasting: bool,
@@ -150,12 +154,13 @@ struct OpenStream {
 impl OpenStream {
     async fn new(
         state: &MirrorState,
-        identity: &CallerIdentity,
+        access: &mut WatchAccess,
         request: &WatchCreateRequest,
         is_wide: bool,
     ) -> Option<OpenStream> {
-        let caller = state.caller.with_wide_window(is_wide);
-        let opening = open(&caller, identity, vec![request.clone()]);
+        let (caller, identity) = access.next_attempt(state);
+        let caller = caller.with_wide_window(is_wide);
+        let opening = open(&caller, &identity, vec![request.clone()]);
         let (requests, replies) = time::timeout(OPEN_MAX, opening).await.ok()?.ok()?;
         let _counted = state.metrics.private_watch();
         let is_recent = state.caller.upstream().version().is_some_and(always_reports_progress);
@@ -224,7 +229,7 @@ impl PrivateWatch {
             if let Some(catch_up_permit) = &catch_up_permit {
                 catch_up_permit.record_network_time(round_trip * round_trips_of_turn(is_long, is_wide));
             }
-            self.open = OpenStream::new(state, &self.identity, &self.request, is_wide).await;
+            self.open = OpenStream::new(state, &mut self.access, &self.request, is_wide).await;
             while self.open.is_some() {
                 let slot = match time::timeout(UNREAD_MAX, sender.reserve()).await {
                     Ok(slot) => slot,
@@ -377,6 +382,9 @@ impl PrivateWatch {
     fn take(&mut self, response: WatchResponse, bytes: usize, memory_permit: MemoryPermit) -> Option<ReceiveOutcome> {
         let header = response.header.unwrap_or_default();
         if response.canceled {
+            if denial(&response.cancel_reason).is_some() && self.access.record_denial(&self.state) {
+                return Some(ReceiveOutcome::Broken);
+            }
             // Only a compaction is delivered. The client gets any other reason from the upstream when it reconnects.
             let is_compacted = response.compact_revision > 0;
             if !is_compacted && !response.created && !std::mem::replace(&mut self.request.fragment, true) {

@@ -128,6 +128,48 @@ async fn b33_without_rechecks_a_revocation_applies_only_to_new_reads_and_watcher
     assert_eq!(setup.range(&get("a"), Some("alice")).await.unwrap_err().0, DENIED.0);
 }
 
+/// Settings under which a watcher from revision 2 needs a private watch, and no recheck ends its stream.
+fn without_past_or_rechecks() -> MirrorConfig {
+    MirrorConfig { past_revisions: 0, rechecks_watches: false, ..MirrorConfig::default() }
+}
+
+fn past_of_a() -> pb::WatchCreateRequest {
+    pb::WatchCreateRequest { key: "a".into(), start_revision: 2, ..Default::default() }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_watcher_catches_up_after_its_token_has_expired_only_if_its_keys_are_mirrored() {
+    for (mirrored, events) in [("a", Ok(1)), ("b", Err(14))] {
+        let config = MirrorConfig { prefixes: vec![mirrored.into()], is_confined: true, ..without_past_or_rechecks() };
+        let setup = with_auth_and(config).await;
+        let mut alice = setup.watch(Some("alice")).await;
+        // The token expires after the check of the watcher, and before its private watch.
+        setup.etcd.hold(true);
+        alice.send_create(past_of_a()).await;
+        let expire = async {
+            sleep(Duration::from_millis(100)).await;
+            setup.etcd.enable_auth(&[("gateway", &[KeyRange::all()])]);
+            setup.etcd.hold(false);
+        };
+        let (created, ()) = tokio::join!(alice.next(), expire);
+        assert!(created.created && !created.canceled, "{created:?}");
+        let received = alice.try_next().await.map(|response| response.events.len()).map_err(|(code, _)| code);
+        assert_eq!(received, events, "with a mirror of {mirrored}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn b33_a_watcher_that_could_not_be_checked_gets_only_what_its_own_token_allows() {
+    let setup = with_auth_and(without_past_or_rechecks()).await;
+    setup.etcd.run_out_of_space();
+    for (token, events) in [("alice", Ok(1)), ("bob", Err(14)), ("mallory", Err(14))] {
+        let mut stream = setup.watch(Some(token)).await;
+        assert!(!stream.create(past_of_a()).await.canceled, "{token}");
+        let received = stream.try_next().await.map(|response| response.events.len()).map_err(|(code, _)| code);
+        assert_eq!(received, events, "{token}");
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_watcher_with_a_forgotten_token_ends_its_stream_only_after_an_outage() {
     let setup = with_auth_and(MirrorConfig { rechecks_watches: false, ..MirrorConfig::default() }).await;
@@ -285,6 +327,26 @@ async fn the_mirror_stays_while_the_gateways_password_changes_in_the_file_first(
         setup.until("the gateway logs in again", || setup.etcd.calls("Authenticate") > logins).await;
         sleep(Duration::from_millis(500)).await;
         assert_eq!(setup.metric("forebay_mirror_rebuilds_total", ""), 0.0, "{password}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_login_that_fails_in_an_election_causes_no_new_list_and_ends_no_watch() {
+    for error in [Error::LeaderChanged, Error::Timeout, Error::TooManyRequests] {
+        let setup = with_auth_and(MirrorConfig { rechecks_watches: false, ..MirrorConfig::default() }).await;
+        let mut alice = setup.watch(Some("alice")).await;
+        assert!(!alice.create(pb::WatchCreateRequest { key: "a".into(), ..Default::default() }).await.canceled);
+        let logins = setup.etcd.calls("Authenticate");
+        setup.etcd.set_login_error(Some(error));
+        // The gateway's token expires.
+        setup.etcd.enable_auth(&[("alice", &[key("a")])]);
+        setup.until("a login has failed", || setup.etcd.calls("Authenticate") > logins).await;
+        setup.etcd.put("a", "meanwhile");
+        sleep(Duration::from_secs(3)).await;
+        setup.etcd.enable_auth(&[("gateway", &[KeyRange::all()]), ("alice", &[key("a")])]);
+        setup.etcd.set_login_error(None);
+        assert_eq!(alice.events(1).await, ["4 a meanwhile"], "{error}");
+        assert_eq!(setup.metric("forebay_mirror_rebuilds_total", ""), 0.0, "{error}");
     }
 }
 

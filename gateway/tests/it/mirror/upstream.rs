@@ -67,6 +67,8 @@ struct FakeEtcdState {
     lost_races: Cell<usize>,
     /// Set if logins fail with this error.
     login_error: Option<Error>,
+    /// While true, the reads of clients are refused before their token is checked, as the txns of etcd 3.5.1.
+    has_no_space: bool,
     /// The password of all users. Without one, any is right.
     password: Option<&'static str>,
     max_txn_ops: usize,
@@ -101,6 +103,7 @@ impl FakeEtcd {
             jwt_revision: None,
             lost_races: Cell::new(0),
             login_error: None,
+            has_no_space: false,
             password: None,
             max_txn_ops: 128,
             refuses_watchers: false,
@@ -263,6 +266,10 @@ impl FakeEtcd {
         self.0.state.lock().login_error = error;
     }
 
+    pub(crate) fn run_out_of_space(&self) {
+        self.0.state.lock().has_no_space = true;
+    }
+
     pub(crate) fn set_password(&self, password: &'static str) {
         self.0.state.lock().password = Some(password);
     }
@@ -392,6 +399,9 @@ impl FakeEtcd {
         }
         let token = request.headers().get("token").map(|token| token.to_str().expect("a token is text").to_owned());
         let token = token.as_deref().or(self.0.state.lock().common_name);
+        if self.0.state.lock().has_no_space && token != Some("gateway") && matches!(method.as_str(), "Range" | "Txn") {
+            return Err(Error::NoSpace.into());
+        }
         match method.as_str() {
             "Range" => {
                 let (_, range) = grpc::unary::<pb::RangeRequest>(request, 1 << 20).await?;
