@@ -1,7 +1,7 @@
-//! Moves the output to its own thread, for commands that renew a lease.
+//! Moves the output to its own thread, for commands that renew a lease or copy keys.
 //!
 //! A command has one thread for all its tasks. A write to a full pipe or a paused terminal would block that thread, and
-//! the lease would expire. Standard output and standard error share one queue, which keeps their order.
+//! the work would stop. Standard output and standard error share one queue, which keeps their order.
 
 use std::{
     cell::RefCell,

@@ -142,6 +142,13 @@ pub fn print_line(text: &str) -> io::Result<()> {
     page.print()
 }
 
+/// Prints a line that only reports on a command's work. See [`Page::print_or_warn`].
+pub fn print_report(text: &str) -> io::Result<()> {
+    let mut page = Page::new(Style::stdout());
+    page.line(text);
+    page.print_or_warn()
+}
+
 /// Prints a line to standard error.
 pub fn print_error(text: &str) {
     let mut page = Page::new(Style::stderr());

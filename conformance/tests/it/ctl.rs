@@ -53,6 +53,8 @@ tests! {
     Light a_closed_pipe_is_not_a_success;
     Light a_lease_is_renewed_although_the_output_cannot_be_written;
     Light a_watch_runs_its_command_although_the_output_cannot_be_written;
+    Light defrag_and_snapshot_save_succeed_although_the_output_cannot_be_written;
+    Light a_mirror_goes_on_although_its_count_cannot_be_written;
     Light a_pipe_that_does_not_block_gets_all_output;
     Light a_lock_whose_renewals_have_ended_runs_no_command;
     Light a_dial_timeout_of_zero_is_no_limit;
@@ -254,9 +256,7 @@ async fn a_closed_pipe_is_not_a_success() -> anyhow::Result<()> {
 async fn a_lease_is_renewed_although_the_output_cannot_be_written() -> anyhow::Result<()> {
     require(&[TargetKind::Server])?;
     let target = Target::start(TargetKind::Server, &[]).await?;
-    let mut lock = Command::new(peers::forebay()?);
-    lock.args(["ctl", "lock", "--ttl=24", "--dial-timeout=60s", "name", "--endpoints", &target.url()]);
-    let _lock = KillOnDrop(lock.stdout(std::fs::File::create("/dev/full")?).stderr(Stdio::null()).spawn()?);
+    let _lock = spawn_on_full_disk(&target.url(), &["lock", "--ttl=24", "--dial-timeout=60s", "name"])?;
     wait_for("the second renewal", async || Ok(renewals(&target).await? >= 2)).await
 }
 
@@ -273,6 +273,40 @@ async fn a_watch_runs_its_command_although_the_output_cannot_be_written() -> any
     assert_eq!(exit_code(&mut watch(&[])?.0).await?, Some(1));
     let _watch = watch(&["--", "touch", "ran"])?;
     wait_for("the command", async || Ok(dir.path().join("ran").exists())).await
+}
+
+async fn defrag_and_snapshot_save_succeed_although_the_output_cannot_be_written() -> anyhow::Result<()> {
+    require(&[TargetKind::Server])?;
+    let (target, dir) = (Target::start(TargetKind::Server, &[]).await?, tempfile::tempdir()?);
+    let file = dir.path().join("backup.db");
+    for words in [&["defrag"][..], &["snapshot", "save", file.to_str().context("a path of text")?]] {
+        let words = [words, &["--dial-timeout=60s", "--command-timeout=60s"]].concat();
+        assert_eq!(exit_code(&mut spawn_on_full_disk(&target.url(), &words)?.0).await?, Some(0), "{words:?}");
+    }
+    assert!(file.exists());
+    Ok(())
+}
+
+async fn a_mirror_goes_on_although_its_count_cannot_be_written() -> anyhow::Result<()> {
+    require(&[TargetKind::Server])?;
+    let start = || Cluster::start(&[TargetKind::Server], &["--unsafe-no-fsync"]);
+    let (source, destination) = (start().await?, start().await?);
+    let (from, to) = (&source.members[0], &destination.members[0]);
+    let url = to.url();
+    let words = |prefix| ["make-mirror", "--dial-timeout=60s", "--prefix", prefix, &url];
+    let _unread = spawn_unread(&from.url(), &words("unread"))?;
+    let _full = spawn_on_full_disk(&from.url(), &words("full"))?;
+    let copies = async |suffix: &str| {
+        for key in [format!("unread/{suffix}"), format!("full/{suffix}")] {
+            from.put(&key, "").await?;
+            wait_for(&key, async || Ok(!to.get(&key, false).await?.kvs.is_empty())).await?;
+        }
+        anyhow::Ok(())
+    };
+    copies("early").await?;
+    // The first count is printed after 30 s.
+    sleep(Duration::from_secs(31)).await;
+    copies("late").await
 }
 
 async fn a_pipe_that_does_not_block_gets_all_output() -> anyhow::Result<()> {
@@ -392,6 +426,13 @@ fn spawn_unread(endpoints: &str, words: &[&str]) -> anyhow::Result<(KillOnDrop, 
     command.arg("ctl").args(words).env("ETCDCTL_ENDPOINTS", endpoints);
     command.stdout(OwnedFd::from(full.try_clone()?)).stderr(OwnedFd::from(full));
     Ok((KillOnDrop(command.spawn()?), reader))
+}
+
+/// Starts `forebay ctl` with standard output on a full disk.
+fn spawn_on_full_disk(endpoints: &str, words: &[&str]) -> anyhow::Result<KillOnDrop> {
+    let mut command = Command::new(peers::forebay()?);
+    command.arg("ctl").args(words).env("ETCDCTL_ENDPOINTS", endpoints);
+    Ok(KillOnDrop(command.stdout(std::fs::File::create("/dev/full")?).stderr(Stdio::null()).spawn()?))
 }
 
 /// Waits until a condition holds.

@@ -201,7 +201,7 @@ pub async fn defragment(call: Rc<Call>) -> CommandResult {
         drop(progress);
         let took = format_duration(began.elapsed());
         match defragmented {
-            Ok(()) => screen::print_line(&format!("Finished defragmenting etcd member[{endpoint}]. took {took}"))?,
+            Ok(()) => screen::print_report(&format!("Finished defragmenting etcd member[{endpoint}]. took {took}"))?,
             Err(error) => {
                 failed = Some(Failure::already_printed());
                 screen::print_error(&format!("Failed to defragment etcd member[{endpoint}]. took {took}. ({error})"));

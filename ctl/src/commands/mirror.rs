@@ -21,6 +21,7 @@ use crate::{
     client::{Client, Error, RetryPolicy, WatchEvents, WatchMessage, WithoutLeader, stubs},
     host::TlsFiles,
     outcome::{CommandResult, Failure},
+    output_thread,
     screen::{self, Progress},
 };
 
@@ -137,6 +138,7 @@ pub async fn run(call: Rc<Call>) -> CommandResult {
         txn_ops_max: usize::try_from(given.uint("max-txn-ops")).ok().filter(|ops| *ops > 0).unwrap_or(usize::MAX),
         total: Cell::new(0),
     };
+    output_thread::start()?;
     let copying = async {
         let (revision, changes) = match given.int("rev") {
             revision if revision > 1 => (revision, mirror.watch(revision)),
@@ -155,7 +157,8 @@ impl Mirror {
     async fn report(&self) -> CommandResult {
         loop {
             tokio::time::sleep(REPORT).await;
-            screen::print_line(&self.total.get().to_string())?;
+            let total = self.total.get().to_string();
+            output_thread::run(move || screen::print_report(&total)).await?;
         }
     }
 

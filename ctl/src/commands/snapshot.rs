@@ -54,9 +54,9 @@ pub async fn save(call: Rc<Call>) -> CommandResult {
             _ => failure,
         }
     })?;
-    screen::print_line(&format!("Snapshot saved at {}", path.display()))?;
+    screen::print_report(&format!("Snapshot saved at {}", path.display()))?;
     if !saved.version.is_empty() {
-        screen::print_line(&format!("Server version {}", saved.version))?;
+        screen::print_report(&format!("Server version {}", saved.version))?;
     }
     Ok(())
 }
