@@ -31,6 +31,7 @@ pub use self::{config::AutoCompaction, membership::bootstrap::BootstrapError};
 pub use apply::is_v2_write;
 pub use auth::{JwtOptions, TokenKind};
 pub use config::{Config, Feature, GRPC_OVERHEAD_BYTES, InitialState};
+pub use lease::LEASE_CHECKPOINT_INTERVAL;
 pub use maintenance::memory::{AllocatorControl, DELAY_MESSAGES_PERCENT, effective_limit as memory_limit};
 pub use member::{Member, MemberEnd};
 pub use probes::MemberProbes;

@@ -12,7 +12,7 @@ use forebay_storage::failpoint::{Point, reach};
 use parking_lot::{Mutex, MutexGuard};
 
 use super::{
-    LeaseRules, MAX_TTL_SECONDS,
+    LEASE_CHECKPOINT_INTERVAL, LeaseRules, MAX_TTL_SECONDS,
     memory::{AttachedKeys, KeySet, LeaseMemory},
     spread,
 };
@@ -62,9 +62,9 @@ struct Lease {
     /// Checkpoints that this primary lessor has proposed and not yet seen in the log. A dropped proposal stays counted
     /// until this lessor is no longer primary. Until then, each renewal is recorded in the log, which does no harm.
     checkpoints_awaited: u32,
-    /// Set for a lease that was read from the db file, until the log has a checkpoint of it. Most files do not store
-    /// checkpoints, so other members may know a checkpoint that this member has forgotten.
-    is_from_file: bool,
+    /// Set for a long lease that was read from the db file, until the log has a checkpoint of it. Most files do not
+    /// store checkpoints, so other members may know one that this member has forgotten.
+    may_lack_checkpoint: bool,
     /// The number of the stall during which its expiry was postponed, if that was after its last renewal.
     postponed_in: Option<u8>,
     /// The time at which the lease expires. Set only by a primary lessor.
@@ -146,7 +146,10 @@ impl Lessor {
     pub fn restore(&mut self, lease: &leasepb::Lease, now: Instant) {
         let ttl = lease.ttl.min(MAX_TTL_SECONDS).max(self.rules.min_ttl);
         let remaining_ttl = lease.remaining_ttl.clamp(0, ttl);
-        self.insert(lease.id, Lease { remaining_ttl, is_from_file: true, ..Lease::new(ttl) }, now);
+        // Other members may make checkpoints even if this one does not.
+        let interval = self.rules.checkpoint_interval.unwrap_or(LEASE_CHECKPOINT_INTERVAL);
+        let may_lack_checkpoint = gets_checkpoints(ttl, interval);
+        self.insert(lease.id, Lease { remaining_ttl, may_lack_checkpoint, ..Lease::new(ttl) }, now);
     }
 
     fn insert(&mut self, id: i64, lease: Lease, now: Instant) {
@@ -222,7 +225,7 @@ impl Lessor {
         if lease.expiry.is_some_and(|expiry| expiry <= now) {
             return Renewal::Expiring;
         }
-        let was_checkpointed = lease.remaining_ttl > 0 || lease.checkpoints_awaited > 0 || lease.is_from_file;
+        let was_checkpointed = lease.remaining_ttl > 0 || lease.checkpoints_awaited > 0 || lease.may_lack_checkpoint;
         let ttl = lease.ttl;
         lease.postponed_in = None;
         self.extend(id, now, from_seconds(ttl));
@@ -258,7 +261,7 @@ impl Lessor {
     /// longer exists.
     pub fn checkpoint(&mut self, checkpoint: &LeaseCheckpoint, now: Instant) -> Option<leasepb::Lease> {
         let lease = self.leases.get_mut(&checkpoint.id)?;
-        (lease.remaining_ttl, lease.is_from_file) = (checkpoint.remaining_ttl.clamp(0, lease.ttl), false);
+        (lease.remaining_ttl, lease.may_lack_checkpoint) = (checkpoint.remaining_ttl.clamp(0, lease.ttl), false);
         // A value of 0 records a renewal, and is not one of the awaited checkpoints.
         if lease.remaining_ttl > 0 {
             lease.checkpoints_awaited = lease.checkpoints_awaited.saturating_sub(1);
@@ -384,7 +387,7 @@ impl Lease {
             ttl,
             remaining_ttl: 0,
             checkpoints_awaited: 0,
-            is_from_file: false,
+            may_lack_checkpoint: false,
             postponed_in: None,
             expiry: None,
             revoke_retry: None,
@@ -395,13 +398,19 @@ impl Lease {
 
     /// The time of the next checkpoint. A lease that expires before that time needs none.
     fn next_checkpoint(&self, interval: Option<Duration>, now: Instant) -> Option<Instant> {
-        Some(now + interval?).filter(|at| self.expiry.is_some_and(|expiry| expiry > *at))
+        let interval = interval.filter(|interval| gets_checkpoints(self.ttl, *interval))?;
+        Some(now + interval).filter(|at| self.expiry.is_some_and(|expiry| expiry > *at))
     }
 
     /// The time for which the lease runs when a lessor becomes primary.
     fn left(&self) -> Duration {
         from_seconds(if self.remaining_ttl > 0 { self.remaining_ttl } else { self.ttl })
     }
+}
+
+/// Returns true if a lease of `ttl` seconds can have a checkpoint. As in etcd, it must be longer than the interval.
+fn gets_checkpoints(ttl: i64, interval: Duration) -> bool {
+    from_seconds(ttl) > interval
 }
 
 /// The leases of a key before and after a change; 0 stands for none.
@@ -662,6 +671,22 @@ mod tests {
         assert_eq!(lessor.renew(1, now), RENEWED_AFTER_CHECKPOINT);
         lessor.checkpoint(&LeaseCheckpoint { id: 1, remaining_ttl: 0 }, now);
         assert_eq!(lessor.renew(1, now), Renewal::Renewed { ttl: 1000, was_checkpointed: false });
+    }
+
+    #[test]
+    fn a_short_lease_has_no_checkpoints_so_its_renewals_are_never_written_to_the_log() {
+        for checkpoint_interval in [None, Some(seconds(300))] {
+            let (now, mut lessor) = (start(), Lessor::new(LeaseRules { checkpoint_interval, ..rules() }));
+            for ttl in [5, 300, 301] {
+                lessor.restore(&leasepb::Lease { id: ttl, ttl, remaining_ttl: 0 }, now);
+            }
+            lessor.promote(1, now, seconds(10));
+            let later = now + seconds(300);
+            assert_eq!(lessor.renew(5, now), Renewal::Renewed { ttl: 5, was_checkpointed: false });
+            assert!(lessor.checkpoints_due(later, 10).iter().all(|checkpoint| checkpoint.id == 301));
+            assert_eq!(lessor.renew(300, later), Renewal::Renewed { ttl: 300, was_checkpointed: false });
+            assert_eq!(lessor.renew(301, later), Renewal::Renewed { ttl: 301, was_checkpointed: true });
+        }
     }
 
     #[test]

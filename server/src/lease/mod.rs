@@ -42,6 +42,9 @@ pub struct LeaseRules {
     pub persist_checkpoints: bool,
 }
 
+/// The interval between checkpoints at every member that makes them. etcd has no flag for it.
+pub const LEASE_CHECKPOINT_INTERVAL: Duration = Duration::from_secs(300);
+
 /// The maximum number of checkpoints in one log entry.
 pub const CHECKPOINTS_PER_ENTRY: usize = 1000;
 

@@ -2,15 +2,13 @@
 
 use std::time;
 
-use forebay_server::{AllocatorControl, AutoCompaction, Config, InitialState, TokenKind};
+use forebay_server::{AllocatorControl, AutoCompaction, Config, InitialState, LEASE_CHECKPOINT_INTERVAL, TokenKind};
 
 use super::path;
 use crate::flags::{go::Duration, server::ServerSettings, url::Url};
 
 pub(super) const MIN_RAFT_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) const MIN_PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
-/// etcd has no flag for this.
-const LEASE_CHECKPOINT_INTERVAL: time::Duration = time::Duration::from_secs(300);
 
 /// Returns the member's configuration. The arguments after the settings are the values that the rules parse.
 pub(super) fn config(
