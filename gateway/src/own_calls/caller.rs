@@ -80,6 +80,11 @@ impl UpstreamCaller {
         members.map(|member| UpstreamCaller { member: Some(member), ..self.clone() }).collect()
     }
 
+    /// Returns true if the calls go to one member, and that member is healthy.
+    pub(crate) fn has_healthy_member(&self) -> bool {
+        self.member.as_ref().is_some_and(UpstreamMember::is_healthy)
+    }
+
     pub(crate) fn upstream(&self) -> &Upstream {
         &self.upstream
     }

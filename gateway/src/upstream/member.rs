@@ -8,6 +8,7 @@ use super::{
     endpoint::Endpoint,
     forward::direct_call::send_to,
     health::{
+        EndpointRank,
         leader_check::{leader_check, leader_report, read_report},
         liveness::LeaderReport,
     },
@@ -31,6 +32,14 @@ impl UpstreamMember {
 
     pub(super) fn local(api: Api) -> UpstreamMember {
         UpstreamMember(MemberRoute::Local(api))
+    }
+
+    /// Returns true if the member is connected, answers and has a leader, as far as the gateway knows.
+    pub(crate) fn is_healthy(&self) -> bool {
+        match &self.0 {
+            MemberRoute::Remote(endpoint) => endpoint.is_connected() && endpoint.present_rank() == EndpointRank::Good,
+            MemberRoute::Local(_) => true,
+        }
     }
 
     /// Returns the member's report about its leader, which may be a moment old. The member has little time to answer.

@@ -194,8 +194,9 @@ async fn a_watcher_is_created_if_only_one_member_has_the_key_of_its_jwt() {
     });
     let Some(cluster) = Cluster::start_with("3.7", &flags).await else { return };
     let root = Credentials { name: "root".into(), password: "secret".into(), password_file: None };
-    let config =
-        Config { mirror: Some(MirrorConfig { user: Some(root), ..MirrorConfig::default() }), ..Config::default() };
+    // On a slow machine, a recheck that the one member answers too late would end a stream.
+    let mirror = MirrorConfig { user: Some(root), rechecks_watches: false, ..MirrorConfig::default() };
+    let config = Config { mirror: Some(mirror), ..Config::default() };
     let (gateway, _, registry) = tcp_gateway(&config, &cluster.urls().join(","));
     wait_for_mirror(&registry).await;
     let direct = connect(&cluster.urls()[0]).await.unwrap();

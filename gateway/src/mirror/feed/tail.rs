@@ -72,8 +72,9 @@ const REOPEN_PAUSE: Duration = Duration::from_millis(20);
 const REOPEN_PAUSE_MAX: Duration = Duration::from_secs(1);
 /// After this many refused streams in a row, the mirror gives up.
 const REFUSALS_MAX: u32 = 10;
-/// How long limits may refuse the comparison after an outage, and the pause before it begins again.
+/// How long limits may refuse the comparison after an outage, and how long a failed login is repeated.
 const UNVERIFIED_MAX: Duration = Duration::from_secs(30);
+/// Pause before a comparison that a limit has refused begins again.
 const LIMITED_PAUSE: Duration = Duration::from_secs(1);
 /// How many times its memory a mirror with a file may use for a backlog, because its list takes much longer.
 const BACKLOG_FACTOR_WITH_FILE: u64 = 4;
@@ -157,10 +158,10 @@ pub(super) async fn follow(
         // This process may have been paused during an outage.
         let was_absent = state.quorum_reads.last_round().is_some_and(|began| began.elapsed() > STALENESS_MAX);
         let was_following = state.is_following() && (!was_absent || matches!(ended, StreamEnd::Reopen(STALLED)));
-        let was_lost = matches!(ended, StreamEnd::Reopen(_));
+        let (was_denied, was_lost) = (matches!(ended, StreamEnd::Denied(_)), matches!(ended, StreamEnd::Reopen(_)));
         state.set_following(false);
         refusals = if matches!(ended, StreamEnd::Refused(..)) { refusals + 1 } else { 0 };
-        let (reason, is_outage) = match ended {
+        let (reason, has_login_failed) = match ended {
             StreamEnd::Refused(_, why) if refusals >= REFUSALS_MAX => return FeedError::Refused(why),
             StreamEnd::Rebuild(end) => return end,
             StreamEnd::OldCompaction => return tail.verify_after_outage().await.err().unwrap_or(FeedError::Compacted),
@@ -169,7 +170,7 @@ pub(super) async fn follow(
                 Err(end) => return end,
             },
             StreamEnd::LoginFailed => ("denied", true),
-            StreamEnd::Reopen(reason) | StreamEnd::Refused(reason, _) => (reason, !was_following),
+            StreamEnd::Reopen(reason) | StreamEnd::Refused(reason, _) => (reason, false),
         };
         tracing::debug!(reason, "reopening the upstream watch");
         state.metrics.reconnected(reason);
@@ -179,7 +180,15 @@ pub(super) async fn follow(
         }
         pause = if tail.mirror.revision() > from { REOPEN_PAUSE } else { (pause * 2).min(REOPEN_PAUSE_MAX) };
         time::sleep(pause).await;
-        let is_outage = is_outage || !state.caller.upstream().is_connected();
+        if has_login_failed {
+            // Watchers get no events meanwhile, although the upstream may serve everything but logins.
+            let verified = time::timeout(UNVERIFIED_MAX, tail.verify_after_outage()).await;
+            match verified.unwrap_or_else(|_| Err(FeedError::Unreachable(Error::Timeout.into()))) {
+                Ok(()) => continue,
+                Err(end) => return end,
+            }
+        }
+        let is_outage = (!was_following && !was_denied) || !state.caller.upstream().is_connected();
         let is_in_doubt = is_outage || (was_lost && tail.may_have_other_history().await);
         if is_in_doubt && let Err(end) = tail.verify_after_outage().await {
             return end;

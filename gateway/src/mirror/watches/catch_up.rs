@@ -403,6 +403,7 @@ impl PrivateWatch {
         }
         let open = self.open.as_mut()?;
         if response.created {
+            self.access.record_accepted();
             return None;
         }
         let is_progress = response.events.is_empty() && !response.fragment && open.unfinished.is_empty();

@@ -12,34 +12,39 @@ use crate::{
 pub(super) struct WatchAccess {
     client: CallerIdentity,
     may_use_gateway_user: bool,
-    was_denied: bool,
-    /// The members that were not tried since a denial.
-    untried: Vec<UpstreamCaller>,
+    uses_gateway_user: bool,
+    /// The members that are still to be tried after a denial. `None` if there was none since the last watch.
+    untried: Option<Vec<UpstreamCaller>>,
 }
 
 impl WatchAccess {
     /// `may_use_gateway_user` must be true only if the mirror may serve the watcher. Its events are then read with the
     /// gateway's user anyway.
     pub(super) fn new(client: CallerIdentity, may_use_gateway_user: bool) -> WatchAccess {
-        WatchAccess { client, may_use_gateway_user, was_denied: false, untried: Vec::new() }
+        WatchAccess { client, may_use_gateway_user, uses_gateway_user: false, untried: None }
     }
 
     /// Returns the caller and the identity for the next attempt.
     pub(super) fn next_attempt(&mut self, state: &MirrorState) -> (UpstreamCaller, CallerIdentity) {
-        let identity = match self.was_denied && self.may_use_gateway_user {
-            true => state.gateway_identity.lock().clone(),
-            false => self.client.clone(),
-        };
-        (self.untried.pop().unwrap_or_else(|| state.caller.clone()), identity)
+        let identity = if self.uses_gateway_user { state.gateway_identity.lock().clone() } else { self.client.clone() };
+        (self.untried.as_mut().and_then(Vec::pop).unwrap_or_else(|| state.caller.clone()), identity)
+    }
+
+    /// Records that the upstream has created the watch.
+    pub(super) fn record_accepted(&mut self) {
+        self.untried = None;
     }
 
     /// Records that the upstream has denied the last attempt. Returns true if another one may succeed.
     pub(super) fn record_denial(&mut self, state: &MirrorState) -> bool {
-        self.was_denied = true;
-        if self.untried.is_empty() {
-            self.untried = state.caller.for_each_member();
-            return self.may_use_gateway_user || self.untried.len() > 1;
+        if self.may_use_gateway_user && !self.uses_gateway_user {
+            self.uses_gateway_user = true;
+            return true;
         }
-        true
+        let untried = self.untried.get_or_insert_with(|| state.caller.for_each_member());
+        // A member that is cut off would accept the token, and then send nothing.
+        untried.retain(UpstreamCaller::has_healthy_member);
+        // The gateway soon replaces its own token.
+        !untried.is_empty() || self.uses_gateway_user
     }
 }

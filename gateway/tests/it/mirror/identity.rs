@@ -351,6 +351,16 @@ async fn a_login_that_fails_in_an_election_causes_no_new_list_and_ends_no_watch(
 }
 
 #[tokio::test(start_paused = true)]
+async fn watches_end_if_the_gateways_logins_keep_failing() {
+    let setup = with_auth_and(MirrorConfig { rechecks_watches: false, ..MirrorConfig::default() }).await;
+    let mut alice = setup.watch(Some("alice")).await;
+    assert!(!alice.create(pb::WatchCreateRequest { key: "a".into(), ..Default::default() }).await.canceled);
+    setup.etcd.set_login_error(Some(Error::Timeout));
+    setup.etcd.enable_auth(&[("alice", &[key("a")])]);
+    assert_eq!(alice.try_next().await.unwrap_err().0, 14);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_failed_login_is_reported_with_its_own_cause() {
     for (error, is_denial) in [(Error::LeaderChanged, false), (Error::AuthFailed, true)] {
         let setup = with_jwts().await;
