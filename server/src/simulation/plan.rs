@@ -45,7 +45,7 @@ impl Bug {
         match self {
             Bug::DeposedRevoke => 1,
             Bug::UncheckedStart => 2,
-            Bug::ForgottenCheckpoint => 14,
+            Bug::ForgottenCheckpoint => 155,
             _ => 0,
         }
     }
