@@ -307,7 +307,8 @@ async fn post(link: Arc<Link>, message: Message) {
             // Meanwhile, the streams may have reached the member at another URL.
             if url == link.url() {
                 link.try_next_url(&url);
-                link.deactivate(error);
+                // If a stream has opened meanwhile, nothing would activate the link again while it lasts.
+                link.message.if_detached(|| link.deactivate(error));
             }
             link.lost();
         }

@@ -69,6 +69,14 @@ impl StreamSlot {
         self.0.lock().as_ref().map_or(0, |queue| queue.proposal_bytes.load(Ordering::Relaxed))
     }
 
+    /// Calls `then` if there is no stream. None can open meanwhile.
+    pub(super) fn if_detached(&self, then: impl FnOnce()) {
+        let slot = self.0.lock();
+        if slot.is_none() {
+            then();
+        }
+    }
+
     /// Ends the current stream, if there is one.
     pub(super) fn detach(&self) {
         *self.0.lock() = None;
@@ -148,8 +156,9 @@ impl Drop for StreamBody {
         // The connection was closed.
         let mut slot = self.link.slot(self.kind).0.lock();
         if slot.take_if(|queue| Arc::ptr_eq(&queue.proposal_bytes, &self.proposal_bytes)).is_some() {
-            drop(slot);
+            // The slot is still locked, so the next stream activates the link after this.
             self.link.deactivate("its stream has ended");
+            drop(slot);
             if !self.receiver.is_empty() {
                 self.link.lost();
             }

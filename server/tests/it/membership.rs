@@ -1,6 +1,6 @@
 //! Members that are added, promoted, removed or wiped, and clusters that are forced.
 
-use std::{net::TcpListener, path::Path, sync::Arc, time::Duration};
+use std::{io::Read as _, net::TcpListener, path::Path, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use forebay_proto::{Error, etcdserverpb::*, raftpb};
@@ -540,4 +540,26 @@ async fn a_member_that_joins_a_forced_cluster_gets_its_bumped_revision() {
     let joined = cluster.join(&HeaderMap::new(), |config| drop(config.initial_cluster.remove(1))).await;
     assert_eq!(joined.range(get("b")).await.unwrap().kvs[0].mod_revision, revision + 1001);
     assert_eq!(cluster.agree().await, revision + 1001);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_member_stays_active_if_a_message_from_before_its_start_fails_late() {
+    let (mut cluster, own) = (Cluster::start(1, |_| {}).await, port());
+    add_learner(&mut cluster, &own.url).await.unwrap();
+    // Without a stream, the leader posts its messages. One of them gets no response.
+    let unanswered = loop {
+        let (mut connection, _) = own.listener.accept().unwrap();
+        let mut start = [0; 11];
+        if connection.read_exact(&mut start).is_ok() && start == *b"POST /raft " {
+            break connection;
+        }
+    };
+    let _learner = join(&cluster, own.listener, 1).await;
+    let is_active = async || cluster.nodes[0].metric("etcd_network_active_peers") == 1.0;
+    eventually("the learner is active", &is_active).await;
+    // Each stream that opens later would make it active again.
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    drop(unanswered);
+    tokio::time::sleep(Duration::from_millis(500)).await;
+    eventually("the learner is still active", &is_active).await;
 }
