@@ -229,6 +229,11 @@ pub(crate) fn is_overload(headers: &HeaderMap) -> bool {
     Error::TooManyRequests.matches(&status(headers))
 }
 
+/// Returns whether a status has etcd's text for a token that the member does not know.
+pub(crate) fn is_invalid_token(headers: &HeaderMap) -> bool {
+    Error::InvalidAuthToken.matches(&status(headers))
+}
+
 #[cfg(test)]
 mod tests {
     use std::assert_matches;

@@ -167,6 +167,11 @@ impl Pool {
                     }
                 }
             };
+            let has_good_endpoint = |tried| {
+                let endpoints = pool.endpoints.load();
+                let next = pool.candidate(&endpoints, method.scope, start_index, tried);
+                next.is_some_and(|next| next.present_rank() == EndpointRank::Good)
+            };
             match end {
                 ExchangeError::Unsent | ExchangeError::Refused if !upload.rewind() => {
                     return Err(CallFailure::Broken("the upstream refused a stream that is too long to retry".into()));
@@ -179,14 +184,11 @@ impl Pool {
                 }
                 ExchangeError::Overloaded(refusal) => {
                     tried.add(&endpoint);
-                    let endpoints = pool.endpoints.load();
-                    let other = pool.candidate(&endpoints, method.scope, start_index, tried);
-                    let has_other = other.is_some_and(|other| other.present_rank() == EndpointRank::Good);
-                    if !has_other || !upload.rewind() || !pool.retry_budget.spend() {
+                    if !has_good_endpoint(tried) || !upload.rewind() || !pool.retry_budget.spend() {
                         return Ok(refusal);
                     }
                     // Only one member is avoided. If all are overloaded, the last one would otherwise get every call.
-                    if endpoints.iter().all(|any| any.present_rank() == any.rank()) {
+                    if pool.endpoints.load().iter().all(|any| any.present_rank() == any.rank()) {
                         endpoint.liveness.avoid(OVERLOADED_FOR);
                     }
                     pool.metrics.retried("overloaded");
@@ -195,6 +197,13 @@ impl Pool {
                     tried.add(&endpoint);
                     unsuitable.add(&endpoint);
                     if unsuitable.has_all(&pool.endpoints.load()) || !upload.rewind() {
+                        return Ok(refusal);
+                    }
+                    pool.metrics.retried("refused");
+                }
+                ExchangeError::UnknownToken(refusal) => {
+                    tried.add(&endpoint);
+                    if !has_good_endpoint(tried) || !upload.rewind() {
                         return Ok(refusal);
                     }
                     pool.metrics.retried("refused");

@@ -404,6 +404,27 @@ async fn overload_reaches_the_client_if_all_members_have_it_or_the_call_may_have
     }
 }
 
+/// The other members have let the token expire, because only one got the holder's keep-alives.
+#[tokio::test(start_paused = true)]
+async fn the_holder_of_a_lock_reaches_the_member_that_knows_its_token() {
+    const INVALID: &str = "etcdserver: invalid auth token";
+    let unlock = "/v3lockpb.Lock/Unlock";
+    let election = |method| format!("/v3electionpb.Election/{method}");
+    for (path, sent) in
+        [(unlock.to_owned(), 3), (election("Resign"), 3), (election("Proclaim"), 3), (PUT.to_owned(), 1)]
+    {
+        let setup = Setup::new(3).await;
+        setup.fakes.iter().for_each(|fake| _ = fake.then(FakeAction::Status(16, INVALID)));
+        assert_eq!(call(&setup.gateway.api(), request(&path, "")).await.status(), (16, INVALID.into()));
+        assert_eq!(setup.calls_received(), sent, "{path}");
+    }
+    let setup = Setup::new(3).await;
+    (0..6).for_each(|_| setup.fakes[..2].iter().for_each(|fake| _ = fake.then(FakeAction::Status(16, INVALID))));
+    for _ in 0..6 {
+        assert_eq!(call(&setup.gateway.api(), request(unlock, "")).await.status().0, 0);
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn calls_that_get_no_seat_because_of_an_outage_may_be_retried() {
     let setup = Setup::new(1).await;

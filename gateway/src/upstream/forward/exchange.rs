@@ -41,6 +41,8 @@ pub(crate) enum ExchangeError {
     Overloaded(Box<Response>),
     /// The member does not serve such calls, for example because it is a learner. This is its response.
     Unsupported(Box<Response>),
+    /// The member refused the token of a lock's or an election's holder, and so did nothing. This is its response.
+    UnknownToken(Box<Response>),
     /// The stream broke. The upstream may have carried out the call.
     Lost(BoxError),
     /// A load balancer has found no member for the call, or has lost it. The member may have carried out the call.
@@ -54,7 +56,9 @@ impl ExchangeError {
     pub(crate) fn without_retry(self) -> Result<Box<Response>, CallFailure> {
         match self {
             ExchangeError::Unsent | ExchangeError::Refused => Err(CallFailure::Unreachable),
-            ExchangeError::Overloaded(refusal) | ExchangeError::Unsupported(refusal) => Ok(refusal),
+            ExchangeError::Overloaded(refusal)
+            | ExchangeError::Unsupported(refusal)
+            | ExchangeError::UnknownToken(refusal) => Ok(refusal),
             ExchangeError::Lost(error) => Err(CallFailure::Broken(error)),
             ExchangeError::BadGateway(status) => Err(CallFailure::Refused(status)),
             ExchangeError::Ended(failure) => Err(failure),
@@ -134,6 +138,7 @@ pub(crate) async fn exchange(
                 ExchangeError::Unsent => metrics.unsent.inc(),
                 ExchangeError::Overloaded(_)
                 | ExchangeError::Unsupported(_)
+                | ExchangeError::UnknownToken(_)
                 | ExchangeError::BadGateway(_)
                 | ExchangeError::Ended(_) => {}
             }
@@ -153,6 +158,9 @@ pub(crate) async fn exchange(
     }
     if code.is_some_and(|code| code != Code::Ok) && response::is_unsupported_by_member(&head.headers) {
         return Err((ExchangeError::Unsupported(Response::from_parts(head, Body::empty()).into()), upload));
+    }
+    if code.is_some() && is_call_of_holder(method.rpc) && response::is_invalid_token(&head.headers) {
+        return Err((ExchangeError::UnknownToken(Response::from_parts(head, Body::empty()).into()), upload));
     }
     if code.is_none() && head.status != http::StatusCode::OK {
         return Err((classify_http(head.status), upload));
@@ -178,6 +186,14 @@ pub(crate) async fn exchange(
         }
     };
     Ok(Response::from_parts(head, body).into())
+}
+
+/// Returns true for the calls of a client that holds a lock or leads an election.
+///
+/// It may have sent only keep-alives for a long time, so its simple token has expired at the members that did not get
+/// them. Clients do not log in again for these calls.
+fn is_call_of_holder(rpc: Rpc) -> bool {
+    matches!(rpc, Rpc::Unlock | Rpc::Resign | Rpc::Proclaim)
 }
 
 /// Returns the future that resolves when a stream has to be opened elsewhere. The gateway's own streams move as soon as
