@@ -7,7 +7,10 @@ use tonic::{Code, Status};
 use super::{file::FileError, watch_protocol::ProtocolViolation};
 use crate::{
     monotonic_reads::rollback_detector::Rollback,
-    own_calls::{caller::HAS_NAMESPACES, identity::denial},
+    own_calls::{
+        caller::HAS_NAMESPACES,
+        identity::{denial, needs_login},
+    },
 };
 
 /// Reason why there is no mirror at the moment.
@@ -17,10 +20,7 @@ pub(crate) enum FeedError {
     #[error("a request to the upstream failed: {0}")]
     Unreachable(Status),
     /// The upstream requires a user and the gateway has none, or its user may not read the mirrored keys.
-    #[error(
-        "the upstream denies the gateway read access ({}); --upstream-user must be able to read all mirrored keys",
-        .0.message()
-    )]
+    #[error("the upstream denies the gateway read access ({}); {}", .0.message(), step_after_denial(.0))]
     Unauthorised(Status),
     /// A limit of the upstream keeps refusing the mirror's watch.
     #[error("the upstream keeps refusing the mirror's watch: {0}")]
@@ -107,6 +107,14 @@ impl From<Status> for FeedError {
     }
 }
 
+/// Says what follows a denial. A token that has expired is no fault of the user's permissions.
+fn step_after_denial(denial: &Status) -> &'static str {
+    match needs_login(denial) {
+        true => "the gateway logs in again",
+        false => "--upstream-user must be able to read all mirrored keys",
+    }
+}
+
 /// Returns true if a limit of the upstream has refused a call. etcd's grpc-proxy keeps only the text.
 pub(super) fn is_limited(status: &Status) -> bool {
     status.code() == Code::ResourceExhausted || Error::TooManyRequests.matches(status)
@@ -121,6 +129,14 @@ mod tests {
     #[test]
     fn a_compaction_is_recognized_without_its_code() {
         assert_matches!(Status::unknown(Error::Compacted.message()).into(), FeedError::Compacted);
+    }
+
+    #[test]
+    fn a_refused_token_is_not_blamed_on_permissions() {
+        let names_the_flag =
+            |error: Error| FeedError::from(Status::from(error)).to_string().contains("--upstream-user");
+        assert!(names_the_flag(Error::PermissionDenied) && names_the_flag(Error::UserEmpty));
+        assert!(!names_the_flag(Error::InvalidAuthToken));
     }
 
     #[test]
