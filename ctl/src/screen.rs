@@ -72,6 +72,12 @@ impl Page {
         Page { bytes: Vec::new(), style }
     }
 
+    fn with_line(style: Style, text: &str) -> Page {
+        let mut page = Page::new(style);
+        page.line(text);
+        page
+    }
+
     pub fn bytes(&self) -> &[u8] {
         &self.bytes
     }
@@ -137,23 +143,17 @@ impl Page {
 
 /// Prints a line.
 pub fn print_line(text: &str) -> io::Result<()> {
-    let mut page = Page::new(Style::stdout());
-    page.line(text);
-    page.print()
+    Page::with_line(Style::stdout(), text).print()
 }
 
 /// Prints a line that only reports on a command's work. See [`Page::print_or_warn`].
 pub fn print_report(text: &str) -> io::Result<()> {
-    let mut page = Page::new(Style::stdout());
-    page.line(text);
-    page.print_or_warn()
+    Page::with_line(Style::stdout(), text).print_or_warn()
 }
 
 /// Prints a line to standard error.
 pub fn print_error(text: &str) {
-    let mut page = Page::new(Style::stderr());
-    page.line(text);
-    page.print_error();
+    Page::with_line(Style::stderr(), text).print_error();
 }
 
 /// Prints a line for people to standard error. If standard error is not a terminal, nothing is printed, so scripts do

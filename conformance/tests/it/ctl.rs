@@ -265,14 +265,12 @@ async fn a_watch_runs_its_command_although_the_output_cannot_be_written() -> any
     let (target, dir) = (Target::start(TargetKind::Server, &[]).await?, tempfile::tempdir()?);
     assert_eq!(run(&target.url(), &["put", "key", "value", "--command-timeout=60s"], "")?.0, Some(0));
     let watch = |command: &[&str]| {
-        let mut watch = Command::new(peers::forebay()?);
-        watch.args(["ctl", "watch", "key", "--rev=1", "--dial-timeout=60s", "--endpoints", &target.url()]);
-        watch.args(command).current_dir(&dir).stdout(std::fs::File::create("/dev/full")?).stderr(Stdio::null());
-        anyhow::Ok(KillOnDrop(watch.spawn()?))
+        spawn_on_full_disk(&target.url(), &[&["watch", "key", "--rev=1", "--dial-timeout=60s"], command].concat())
     };
     assert_eq!(exit_code(&mut watch(&[])?.0).await?, Some(1));
-    let _watch = watch(&["--", "touch", "ran"])?;
-    wait_for("the command", async || Ok(dir.path().join("ran").exists())).await
+    let file = dir.path().join("ran");
+    let _watch = watch(&["--", "touch", file.to_str().context("a path of text")?])?;
+    wait_for("the command", async || Ok(file.exists())).await
 }
 
 async fn defrag_and_snapshot_save_succeed_although_the_output_cannot_be_written() -> anyhow::Result<()> {

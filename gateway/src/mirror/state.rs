@@ -81,10 +81,8 @@ pub(super) struct MirrorState {
     past_auth_revisions: Mutex<VecDeque<(u64, Instant)>>,
     /// See [`MirrorConfig::rechecks_watches`].
     pub(super) rechecks_watches: bool,
-    /// When the upstream last accepted the gateway's token in a heartbeat.
-    pub(super) token_accepted_at: Mutex<Option<Instant>>,
-    /// The token of that heartbeat.
-    pub(super) gateway_identity: Mutex<CallerIdentity>,
+    /// The gateway's token that the upstream last accepted in a heartbeat, and the time of that.
+    pub(super) accepted_token: Mutex<Option<(CallerIdentity, Instant)>>,
 }
 
 /// Tells a new stream whether it can expect a mirror.
@@ -146,8 +144,7 @@ impl MirrorState {
                 is_verified: watch::Sender::new(true),
                 auth_revision: watch::Sender::new(None),
                 past_auth_revisions: Mutex::default(),
-                token_accepted_at: Mutex::new(None),
-                gateway_identity: Mutex::default(),
+                accepted_token: Mutex::new(None),
             }
         })
     }

@@ -183,8 +183,9 @@ async fn enable_auth_and_log_in(direct: &Api) -> String {
     pb::AuthenticateResponse::decode(succeed(direct, "Auth/Authenticate", login).await).unwrap().token
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_watcher_is_created_if_only_one_member_has_the_key_of_its_jwt() {
+/// Creates a watcher of `k` on 12 streams, with a JWT whose key only one of three members has. `then` continues each
+/// stream. `k` is compacted at revision 3.
+async fn watch_with_a_key_of_one_member(mirror: MirrorConfig, then: impl AsyncFn(Writer, Reader)) {
     let _turn = CLUSTERS.lock().await;
     let dir = tempfile::tempdir().unwrap();
     let flags = ["new", "old", "old"].map(|key| {
@@ -194,9 +195,7 @@ async fn a_watcher_is_created_if_only_one_member_has_the_key_of_its_jwt() {
     });
     let Some(cluster) = Cluster::start_with("3.7", &flags).await else { return };
     let root = Credentials { name: "root".into(), password: "secret".into(), password_file: None };
-    // On a slow machine, a recheck that the one member answers too late would end a stream.
-    let mirror = MirrorConfig { user: Some(root), rechecks_watches: false, ..MirrorConfig::default() };
-    let config = Config { mirror: Some(mirror), ..Config::default() };
+    let config = Config { mirror: Some(MirrorConfig { user: Some(root), ..mirror }), ..Config::default() };
     let (gateway, _, registry) = tcp_gateway(&config, &cluster.urls().join(","));
     wait_for_mirror(&registry).await;
     let direct = connect(&cluster.urls()[0]).await.unwrap();
@@ -213,11 +212,26 @@ async fn a_watcher_is_created_if_only_one_member_has_the_key_of_its_jwt() {
         requests.send(watch_of_k()).await;
         let created = next_response(&mut responses).await;
         assert!(!created.canceled, "{created:?}");
+        then(requests, responses).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_watcher_is_created_if_only_one_member_has_the_key_of_its_jwt() {
+    watch_with_a_key_of_one_member(MirrorConfig::default(), async |_, _| {}).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_private_watch_is_opened_at_the_member_that_has_the_key_of_its_jwt() {
+    // On a slow machine, a recheck that the one member answers too late would end a stream.
+    let mirror = MirrorConfig { rechecks_watches: false, ..MirrorConfig::default() };
+    watch_with_a_key_of_one_member(mirror, async |requests, mut responses| {
         // Only a private watch can report the compaction.
         requests.send(watch_of_k_from(2)).await;
         assert!(next_response(&mut responses).await.created);
         assert_eq!(next_response(&mut responses).await.compact_revision, 3);
-    }
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

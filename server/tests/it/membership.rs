@@ -1,6 +1,6 @@
 //! Members that are added, promoted, removed or wiped, and clusters that are forced.
 
-use std::{io::Read as _, net::TcpListener, path::Path, sync::Arc, time::Duration};
+use std::{net::TcpListener, path::Path, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use forebay_proto::{Error, etcdserverpb::*, raftpb};
@@ -14,6 +14,7 @@ use forebay_storage::{
 };
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use prost::Message as _;
+use tokio::io::AsyncReadExt as _;
 use tonic::Code;
 
 use crate::{
@@ -547,14 +548,19 @@ async fn a_new_member_stays_active_if_a_message_from_before_its_start_fails_late
     let (mut cluster, own) = (Cluster::start(1, |_| {}).await, port());
     add_learner(&mut cluster, &own.url).await.unwrap();
     // Without a stream, the leader posts its messages. One of them gets no response.
-    let unanswered = loop {
-        let (mut connection, _) = own.listener.accept().unwrap();
-        let mut start = [0; 11];
-        if connection.read_exact(&mut start).is_ok() && start == *b"POST /raft " {
-            break connection;
+    own.listener.set_nonblocking(true).unwrap();
+    let listener = tokio::net::TcpListener::from_std(own.listener).unwrap();
+    let posted = async {
+        loop {
+            let (mut connection, _) = listener.accept().await.unwrap();
+            let mut start = [0; 11];
+            if connection.read_exact(&mut start).await.is_ok() && start == *b"POST /raft " {
+                break connection;
+            }
         }
     };
-    let _learner = join(&cluster, own.listener, 1).await;
+    let unanswered = tokio::time::timeout(LIMIT, posted).await.expect("the leader posts a message");
+    let _learner = join(&cluster, listener.into_std().unwrap(), 1).await;
     let is_active = async || cluster.nodes[0].metric("etcd_network_active_peers") == 1.0;
     eventually("the learner is active", &is_active).await;
     // Each stream that opens later would make it active again.

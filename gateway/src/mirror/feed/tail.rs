@@ -154,23 +154,22 @@ pub(super) async fn follow(
     let (mut pause, mut refusals) = (REOPEN_PAUSE, 0);
     loop {
         let from = tail.mirror.revision();
-        let ended = tail.stream().await;
+        let mut ended = tail.stream().await;
         // This process may have been paused during an outage.
         let was_absent = state.quorum_reads.last_round().is_some_and(|began| began.elapsed() > STALENESS_MAX);
         let was_following = state.is_following() && (!was_absent || matches!(ended, StreamEnd::Reopen(STALLED)));
         let (was_denied, was_lost) = (matches!(ended, StreamEnd::Denied(_)), matches!(ended, StreamEnd::Reopen(_)));
         state.set_following(false);
         refusals = if matches!(ended, StreamEnd::Refused(..)) { refusals + 1 } else { 0 };
-        let (reason, has_login_failed) = match ended {
+        if let StreamEnd::Denied(refusal) = &ended {
+            ended = tail.log_in_again(refusal.clone()).await.err().unwrap_or(ended);
+        }
+        let reason = match ended {
             StreamEnd::Refused(_, why) if refusals >= REFUSALS_MAX => return FeedError::Refused(why),
             StreamEnd::Rebuild(end) => return end,
             StreamEnd::OldCompaction => return tail.verify_after_outage().await.err().unwrap_or(FeedError::Compacted),
-            StreamEnd::Denied(status) => match tail.log_in_again(status).await {
-                Ok(has_logged_in) => ("denied", !has_logged_in),
-                Err(end) => return end,
-            },
-            StreamEnd::LoginFailed => ("denied", true),
-            StreamEnd::Reopen(reason) | StreamEnd::Refused(reason, _) => (reason, false),
+            StreamEnd::Denied(_) | StreamEnd::LoginFailed => "denied",
+            StreamEnd::Reopen(reason) | StreamEnd::Refused(reason, _) => reason,
         };
         tracing::debug!(reason, "reopening the upstream watch");
         state.metrics.reconnected(reason);
@@ -180,7 +179,7 @@ pub(super) async fn follow(
         }
         pause = if tail.mirror.revision() > from { REOPEN_PAUSE } else { (pause * 2).min(REOPEN_PAUSE_MAX) };
         time::sleep(pause).await;
-        if has_login_failed {
+        if matches!(ended, StreamEnd::LoginFailed) {
             // Watchers get no events meanwhile, although the upstream may serve everything but logins.
             let verified = time::timeout(UNVERIFIED_MAX, tail.verify_after_outage()).await;
             match verified.unwrap_or_else(|_| Err(FeedError::Unreachable(Error::Timeout.into()))) {
@@ -566,8 +565,7 @@ impl WatchTail<'_> {
             Ok(revision) => {
                 self.denied = false;
                 self.gateway_user.record_accepted();
-                *self.state.token_accepted_at.lock() = Some(Instant::now());
-                self.state.gateway_identity.lock().clone_from(self.gateway_user.identity());
+                *self.state.accepted_token.lock() = Some((self.gateway_user.identity().clone(), Instant::now()));
                 self.state.set_following(true);
                 self.state.set_auth_revision(self.gateway_user.identity().auth_revision());
                 let missing = revision - self.mirror.revision();
@@ -592,7 +590,7 @@ impl WatchTail<'_> {
                 }
                 Ok(())
             }
-            FeedError::Unauthorised(status) => self.log_in_again(status).await?.ok_or(StreamEnd::LoginFailed),
+            FeedError::Unauthorised(status) => self.log_in_again(status).await,
             end @ FeedError::Namespaces => Err(end.into()),
             // The upstream has not reached its own compaction, so it was restored. The comparison confirms that.
             FeedError::Unreachable(status) if Error::FutureRev.matches(&status) => Err(StreamEnd::Reopen("broken")),
@@ -605,9 +603,9 @@ impl WatchTail<'_> {
         }
     }
 
-    /// Logs in again, because the token may have expired. Returns false if the upstream cannot answer now. Fails if
-    /// it refuses the login, or if a permission was denied again right after a login.
-    async fn log_in_again(&mut self, refusal: Status) -> Result<bool, FeedError> {
+    /// Logs in again, because the token may have expired. The mirror must be listed again if the upstream refuses the
+    /// login, or if a permission was denied again right after a login.
+    async fn log_in_again(&mut self, refusal: Status) -> Result<(), StreamEnd> {
         if is_outdated_jwt(&refusal) {
             // The revision is at least one higher. Streams whose tokens are as old must not wait for the login.
             self.state.set_auth_revision(self.gateway_user.identity().auth_revision().map(|old| old.saturating_add(1)));
@@ -616,13 +614,13 @@ impl WatchTail<'_> {
         let login = if is_final { Ok(()) } else { self.gateway_user.authenticate(&self.state.caller).await };
         self.state.set_auth_revision(self.gateway_user.identity().auth_revision());
         if login.as_ref().is_err_and(|status| status.code() == Code::Unavailable || is_limited(status)) {
-            return Ok(false);
+            return Err(StreamEnd::LoginFailed);
         }
-        login?;
+        login.map_err(FeedError::from)?;
         if is_final || self.gateway_user.identity().is_anonymous() {
-            return Err(FeedError::Unauthorised(refusal));
+            return Err(FeedError::Unauthorised(refusal).into());
         }
-        Ok(true)
+        Ok(())
     }
 }
 

@@ -223,7 +223,7 @@ fn depends_on_range(status: &Status) -> bool {
 
 /// The revision of users and roles if a recent heartbeat has confirmed it, and the time until which that holds.
 fn confirmed_revision(state: &MirrorState) -> Option<(u64, Instant)> {
-    let until = state.token_accepted_at.lock().map(|at| at + HEARTBEAT_VALIDITY);
+    let until = state.accepted_token.lock().as_ref().map(|(_, at)| *at + HEARTBEAT_VALIDITY);
     state.auth_revision.borrow().zip(until.filter(|until| Instant::now() < *until))
 }
 

@@ -26,7 +26,10 @@ impl WatchAccess {
 
     /// Returns the caller and the identity for the next attempt.
     pub(super) fn next_attempt(&mut self, state: &MirrorState) -> (UpstreamCaller, CallerIdentity) {
-        let identity = if self.uses_gateway_user { state.gateway_identity.lock().clone() } else { self.client.clone() };
+        let identity = match self.uses_gateway_user {
+            true => state.accepted_token.lock().clone().map(|(identity, _)| identity).unwrap_or_default(),
+            false => self.client.clone(),
+        };
         (self.untried.as_mut().and_then(Vec::pop).unwrap_or_else(|| state.caller.clone()), identity)
     }
 
