@@ -9,7 +9,7 @@ use std::{fmt, io, path::Path};
 use forebay_policies::file::{Problem, clean, decode, stray_fence};
 use serde::{
     Deserialize, Deserializer,
-    de::{MapAccess, SeqAccess, Visitor},
+    de::{EnumAccess, IgnoredAny, MapAccess, SeqAccess, VariantAccess as _, Visitor},
 };
 
 use super::{
@@ -233,6 +233,11 @@ impl<'de> Visitor<'de> for NodeVisitor {
         Ok(Node::Text(value.to_owned()))
     }
 
+    /// Reads a value with a tag, such as `!unsafe text`. As in etcd, the tag is ignored.
+    fn visit_enum<A: EnumAccess<'de>>(self, tagged: A) -> Result<Node, A::Error> {
+        tagged.variant::<IgnoredAny>()?.1.newtype_variant()
+    }
+
     fn visit_seq<A: SeqAccess<'de>>(self, mut seq: A) -> Result<Node, A::Error> {
         let mut items = Vec::new();
         while let Some(item) = seq.next_element()? {
@@ -297,6 +302,11 @@ mod tests {
                 ("c".into(), Node::Number("1.5".into())),
             ])
         );
+    }
+
+    #[test]
+    fn tags_are_ignored() {
+        assert_eq!(parse("a: !unsafe b\nc: !section {d: !list [e]}"), parse("a: b\nc: {d: [e]}"));
     }
 
     #[test]
