@@ -154,24 +154,31 @@ impl fmt::Display for Subject {
 impl Client {
     /// Adds an attribute, written as in a [`Subject`]: `CN=kube-apiserver` or `ip=10.0.0.1`. `unknown` adds none,
     /// because reports give that name to a client without attributes.
-    pub fn with(mut self, attribute: &str) -> Result<Client, String> {
+    pub fn with(self, attribute: &str) -> Result<Client, String> {
+        if attribute.ends_with('*') { Err(matches_several(attribute)) } else { self.with_literal(attribute) }
+    }
+
+    /// Like [`Client::with`], for an attribute that a client really had. A final `*` is part of the name.
+    pub fn with_literal(mut self, attribute: &str) -> Result<Client, String> {
         if attribute == ClientName::Unknown.to_string() {
             return Ok(self);
         }
+        let name = attribute.split_once('=').map(|(_, name)| name.into());
         match attribute.parse()? {
-            Subject::CommonName(TextPattern::Exactly(text)) => self.common_name = Some(text.into()),
-            Subject::User(TextPattern::Exactly(text)) => self.user = Some(text.into()),
-            Subject::Metadata(TextPattern::Exactly(text)) => self.metadata = Some(text.into()),
-            Subject::Metadata(TextPattern::InNetwork(_)) => {
-                self.metadata = attribute.split_once('=').map(|(_, text)| text.into());
-            }
-            Subject::Agent(TextPattern::Exactly(text)) => self.agent = Some(text.into()),
-            Subject::Listener(TextPattern::Exactly(text)) => self.listener = Some(text.into()),
+            Subject::CommonName(_) => self.common_name = name,
+            Subject::User(_) => self.user = name,
+            Subject::Metadata(_) => self.metadata = name,
+            Subject::Agent(_) => self.agent = name,
+            Subject::Listener(_) => self.listener = name,
             Subject::Ip(network) if network.is_single_address() => self.peer = Some(network.address),
-            _ => return Err(format!("{attribute:?} matches more than one client; use an exact name or address")),
+            Subject::Ip(_) | Subject::Everybody => return Err(matches_several(attribute)),
         }
         Ok(self)
     }
+}
+
+fn matches_several(attribute: &str) -> String {
+    format!("{attribute:?} matches more than one client; use an exact name or address")
 }
 
 /// An IP network, such as `10.0.0.0/8`, or a single address.

@@ -147,8 +147,8 @@ impl Line {
         let mut client = Client::default();
         let name = Some(&self.client).filter(|name| self.attributes.is_empty() && *name != "unknown");
         for attribute in self.attributes.iter().chain(name) {
-            // A name that ends in an asterisk would be a pattern. Such a client stays without this attribute.
-            client = client.clone().with(attribute).unwrap_or(client);
+            // No rule can name an attribute that is not valid, such as an empty one.
+            client = client.clone().with_literal(attribute).unwrap_or(client);
         }
         let message = self.request.map(|request| message(rpc, request)).transpose()?.flatten();
         // Streams are recorded without a message, and so were locks by older releases.
@@ -267,6 +267,13 @@ mod tests {
         assert_eq!(client.peer, Some("10.0.0.1".parse().expect("an address")));
         let actual = ActualCost { objects: 0, bytes: 9 };
         assert_eq!(put.outcome, RecordedOutcome::Answered { succeeded: true, actual, count: None });
+    }
+
+    #[test]
+    fn a_name_that_ends_in_an_asterisk_is_kept() {
+        let line = r#"{"atMicros":1,"rpc":"Watch","client":"user=team-*"}"#;
+        let recording = read_recording(line.as_bytes()).expect("a recording");
+        assert_eq!(recording.shapes[0].client.user.as_deref(), Some("team-*"));
     }
 
     #[test]
