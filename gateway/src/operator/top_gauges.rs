@@ -23,6 +23,8 @@ use crate::{
 const SHOWN: usize = 20;
 /// Quota budgets that get a label of their own.
 const BUDGETS_SHOWN: usize = 100;
+/// Maximum length of a budget's prefix in a label. Clients choose it, and a key may have more than a megabyte.
+const BUDGET_LABEL_BYTES_MAX: usize = 1024;
 /// The label for all other clients or prefixes.
 const OTHERS: &str = "(others)";
 
@@ -163,8 +165,10 @@ impl TopClientsCollector {
         }
         let mut budgets: Vec<BudgetUsage> = self.shared.known_usage(&self.shared.active_policy.load().policy);
         budgets.sort_by_key(|budget| Reverse(budget.used.saturating_mul(1000) / budget.hard.max(1)));
-        for budget in budgets.iter().take(BUDGETS_SHOWN) {
-            let labels = [&*budget.quota, &budget.prefix, budget.resource];
+        // The fullest budget comes last, so that it stands for all whose prefixes are equal once they are cut.
+        for budget in budgets.iter().take(BUDGETS_SHOWN).rev() {
+            let prefix = &budget.prefix[..budget.prefix.floor_char_boundary(BUDGET_LABEL_BYTES_MAX)];
+            let labels = [&*budget.quota, prefix, budget.resource];
             self.quota_used.with_label_values(&labels).set(budget.used as f64);
             self.quota_hard.with_label_values(&labels).set(budget.hard as f64);
         }

@@ -39,6 +39,21 @@ impl Setup {
 }
 
 #[tokio::test(start_paused = true)]
+async fn budgets_with_a_very_long_prefix_share_a_short_label_with_the_usage_of_the_fullest() {
+    let policy = policy("  quotas:\n    - {name: teams, prefix: /q/, per: segment(3), hard: {bytes: 100000}}\n");
+    let admission = AdmissionConfig { policy, ..AdmissionConfig::default() };
+    let config = Config { mirror: Some(MirrorConfig::default()), admission, ..Config::default() };
+    let setup = Setup::configured(FakeEtcd::new(), config).await;
+    let long = format!("/q/{}", "x".repeat(10_000));
+    for (team, bytes) in [("a", 20_000), ("b", 40_000), ("c", 30_000)] {
+        assert_eq!(setup.put_object(&format!("{long}{team}/k"), bytes).await, (0, String::new()));
+    }
+    tokio::time::timeout(Duration::from_secs(10), setup.gateway.run(None)).await.unwrap_err();
+    assert_eq!(setup.metric("forebay_quota_used", &long[..1024]), 40_000.0);
+    assert_eq!(setup.metric("forebay_quota_used", "teams"), 40_000.0);
+}
+
+#[tokio::test(start_paused = true)]
 async fn the_operator_learns_that_a_shadow_quota_counts_nothing_without_a_mirror() {
     for mirror in [None, Some(MirrorConfig::default())] {
         let is_mirrored = mirror.is_some();
