@@ -28,6 +28,28 @@ struct MemberAddresses {
     unusable: Vec<String>,
 }
 
+/// Finds the given endpoints that the gateway no longer uses, for one warning in each outage.
+///
+/// They are not tried again. A removed founder that is installed anew has the cluster's ID, but none of its data.
+struct DroppedEndpoints {
+    given: Vec<Address>,
+    was_connected: bool,
+}
+
+impl DroppedEndpoints {
+    fn new(given: Vec<Address>) -> DroppedEndpoints {
+        DroppedEndpoints { given, was_connected: false }
+    }
+
+    /// Returns their addresses if an outage has just begun, and there are any.
+    fn check(&mut self, used: &[Address], is_connected: bool) -> Option<String> {
+        let has_outage_begun = std::mem::replace(&mut self.was_connected, is_connected) && !is_connected;
+        let dropped = self.given.iter().filter(|address| !used.contains(address));
+        let dropped: Vec<String> = dropped.map(Address::to_string).collect();
+        (has_outage_begun && !dropped.is_empty()).then(|| dropped.join(","))
+    }
+}
+
 /// Follows the member list whenever that is allowed, until the future is dropped.
 pub(crate) async fn run(sync: EndpointSync, pool: &Pool, client: &GatewayClient) {
     let mut seen = follow(sync, pool, client, &[]).await;
@@ -48,6 +70,7 @@ pub(crate) async fn run(sync: EndpointSync, pool: &Pool, client: &GatewayClient)
 async fn follow(sync: EndpointSync, pool: &Pool, client: &GatewayClient, seen_before: &[Address]) -> Vec<Address> {
     let mut is_following = sync.is_explicit;
     let mut requests = pool.sync_requests();
+    let mut dropped = DroppedEndpoints::new(pool.health().into_iter().map(|(address, _)| address).collect());
     pool.ready().await;
     if !is_following {
         // The decision needs to know which of the endpoints can be reached.
@@ -62,6 +85,13 @@ async fn follow(sync: EndpointSync, pool: &Pool, client: &GatewayClient, seen_be
             health.iter().flat_map(|(_, health)| health).filter(|it| it.rank == EndpointRank::Foreign).count();
         let connected: Vec<Address> =
             health.into_iter().filter_map(|(address, health)| is_upstream(health?.rank).then_some(address)).collect();
+        if let Some(endpoints) = dropped.check(&used, !connected.is_empty()) {
+            tracing::warn!(
+                endpoints,
+                "no member can be reached, and these of --endpoints are not tried, because they were not in the member \
+                 list; if the cluster now runs there, restart the gateway"
+            );
+        }
         let seen: Vec<Address> = used
             .iter()
             .filter(|address| connected.contains(address) || seen_before.contains(address))
@@ -200,6 +230,17 @@ mod tests {
 
     fn list(text: &str) -> Vec<Address> {
         Address::list(text).unwrap()
+    }
+
+    #[test]
+    fn dropped_endpoints_are_named_once_in_each_outage() {
+        let mut dropped = DroppedEndpoints::new(list("a:1,spare:1"));
+        let mut check = |used, is_connected| dropped.check(&list(used), is_connected);
+        assert_eq!([check("a:1,spare:1", true), check("a:1,spare:1", false)], [None, None]);
+        for _ in 0..2 {
+            let reports = [true, false, false].map(|is_connected| check("a:1,b:1", is_connected));
+            assert_eq!(reports, [None, Some("http://spare:1".to_owned()), None]);
+        }
     }
 
     #[test]
