@@ -106,6 +106,9 @@ impl RecordCollector {
             return Err(("a normal entry or a conf change".into(), format!("an entry of type {kind}")));
         }
         let index = followed(entry.index())?;
+        if index <= self.last_index {
+            self.forget_abandoned(index);
+        }
         let is_first = std::mem::replace(&mut self.last_index, index) == 0;
         let next = self.base.saturating_add(1 + self.entries.len() as u64);
         if index > next {
@@ -159,6 +162,18 @@ impl RecordCollector {
             let covered = self.entries.len().min((index - self.base) as usize);
             self.entries.drain(..covered);
             self.base = index;
+        }
+    }
+
+    /// Drops the uncommitted snapshots that an entry at `index` shows were never installed.
+    ///
+    /// A crash can leave the record of a received snapshot without its hard state. It would count once the log has
+    /// passed it, although its db file is gone, and `--force-new-cluster` may have begun another history.
+    fn forget_abandoned(&mut self, index: u64) {
+        let has_other_start = self.newest_committed().is_some_and(|snapshot| snapshot.index() >= self.base);
+        if self.wanted.is_none() && has_other_start {
+            let commit = self.hard_state.commit();
+            self.snapshots.retain(|snapshot| snapshot.index() <= commit || snapshot.index() < index);
         }
     }
 

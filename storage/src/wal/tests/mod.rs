@@ -178,6 +178,25 @@ fn a_log_jumps_over_a_snapshot_from_the_leader() {
     assert_eq!(recovered.entries, [entry(501, 3, b"y")]);
 }
 
+/// The member crashes before the hard state of a received snapshot. Later entries may belong to another history.
+#[test]
+fn a_snapshot_that_was_never_installed_does_not_count_once_the_log_has_passed_it() {
+    let (disk, dir) = simulated();
+    let mut wal = create(&disk, dir, SMALL);
+    wal.append(Some(&state(1, 2)), &[entry(1, 1, b"x"), entry(2, 1, b"x")], true).unwrap();
+    wal.save_snapshot(&snapshot(1, 1)).unwrap();
+    wal.save_snapshot(&snapshot(4, 1)).unwrap();
+    let entries: Vec<_> = (3..=5).map(|index| entry(index, 2, b"y")).collect();
+    wal.append(Some(&state(2, 5)), &entries, true).unwrap();
+    drop(wal);
+    let (mut wal, recovered) = open(&disk, dir, SMALL).unwrap();
+    assert_eq!((indexes(&recovered), recovered.snapshot), (vec![2, 3, 4, 5], snapshot(1, 1)));
+
+    wal.save_snapshot(&snapshot(4, 2)).unwrap();
+    drop(wal);
+    assert_eq!(open(&disk, dir, SMALL).unwrap().1.snapshot, snapshot(4, 2));
+}
+
 #[test]
 fn a_given_snapshot_must_be_in_the_log() {
     let (disk, dir) = simulated();
