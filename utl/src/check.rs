@@ -11,6 +11,7 @@ use forebay_proto::{
     etcdserverpb::Metadata,
     mvccpb::KeyValue,
     raftpb::{ConfChange, EntryType, HardState},
+    walpb,
 };
 use forebay_storage::{
     data_dir::UnfinishedMarker,
@@ -19,7 +20,7 @@ use forebay_storage::{
     schema::{self, BUCKETS, KEY, RevisionKey},
     snap::{self, Membership},
     wal::{
-        WalError,
+        WalError, is_abandoned,
         scan::{LogRecord, Scan, ScanStart},
     },
 };
@@ -230,8 +231,8 @@ struct Log {
     first: Option<u64>,
     last: u64,
     entries: u64,
-    /// The indices of all snapshot records.
-    snapshots: Vec<u64>,
+    /// The snapshot records, without abandoned ones.
+    snapshots: Vec<walpb::Snapshot>,
     /// The IDs of all members that the log mentions.
     members: HashSet<u64>,
     /// True if a snapshot record lists the voters, which it does since etcd 3.5.
@@ -297,9 +298,9 @@ fn log(dir: &Path) -> Result<Log> {
                     log.first = Some(snapshot.index());
                 }
                 log.last = log.last.max(snapshot.index());
-                log.snapshots.push(snapshot.index());
                 log.has_conf_state |= snapshot.conf_state.is_some();
                 log.members.extend(snapshot.conf_state.iter().flat_map(|conf_state| &conf_state.voters));
+                log.snapshots.push(snapshot);
             }
             LogRecord::Entry(entry) => {
                 let index = entry.index();
@@ -313,6 +314,9 @@ fn log(dir: &Path) -> Result<Log> {
                 }
                 if index > log.last && entry.term() < term {
                     return wrong(format!("a term from {term} on"), format!("term {}", entry.term()));
+                }
+                if index <= log.last {
+                    log.snapshots.retain(|snapshot| !is_abandoned(snapshot, log.state.commit(), index));
                 }
                 (log.last, term) = (index, entry.term());
                 log.entries += 1;
@@ -338,7 +342,8 @@ fn agreement(path: &Path, index: u64, stored: &Membership, log: &Log) -> Result<
     // A restore by etcdctl 3.4 leaves the backup's members in the db file, until the new ones publish themselves.
     let is_just_restored = !log.has_conf_state && index == log.members.len() as u64;
     // A member begins at this snapshot. If the leader has sent it, its db file may still wait to be installed.
-    let start = log.snapshots.iter().copied().filter(|at| *at <= log.state.commit()).max().unwrap_or(0);
+    let start =
+        log.snapshots.iter().map(walpb::Snapshot::index).filter(|at| *at <= log.state.commit()).max().unwrap_or(0);
     let is_received = || directory_of(path).join(snap::received_db_name(start)).exists();
     let problem = if !(first..=last).contains(&index) {
         format!("expected an index that the log knows, {first} to {last}, found {index}")

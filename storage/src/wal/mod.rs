@@ -51,7 +51,7 @@ pub use self::{
     entry_data_limit::EntryDataLimit,
     error::WalError,
     first_entries::first_entries,
-    recover::{RecoveredLog, Repair},
+    recover::{RecoveredLog, Repair, is_abandoned},
 };
 use self::{
     error::Context as _,

@@ -165,15 +165,12 @@ impl RecordCollector {
         }
     }
 
-    /// Drops the uncommitted snapshots that an entry at `index` shows were never installed.
-    ///
-    /// A crash can leave the record of a received snapshot without its hard state. It would count once the log has
-    /// passed it, although its db file is gone, and `--force-new-cluster` may have begun another history.
+    /// Drops the snapshots that an entry at `index` shows to be abandoned, unless the log has no other start.
     fn forget_abandoned(&mut self, index: u64) {
         let has_other_start = self.newest_committed().is_some_and(|snapshot| snapshot.index() >= self.base);
         if self.wanted.is_none() && has_other_start {
             let commit = self.hard_state.commit();
-            self.snapshots.retain(|snapshot| snapshot.index() <= commit || snapshot.index() < index);
+            self.snapshots.retain(|snapshot| !is_abandoned(snapshot, commit, index));
         }
     }
 
@@ -213,6 +210,16 @@ impl RecordCollector {
         let found: Vec<_> = self.snapshots.iter().map(|snapshot| (snapshot.index(), snapshot.term())).collect();
         format!("records for {found:?}, committed is {}", self.hard_state.commit())
     }
+}
+
+/// Returns true if a snapshot was never installed, because an entry at `index` follows its record while the log is
+/// committed only up to `commit`.
+///
+/// A crash can leave the record of a received snapshot without its hard state. It would count once the log has passed
+/// it, although its db file is gone, and `--force-new-cluster` may have begun another history. A record of etcd 3.4
+/// always counts, because the one before it is useless if its snapshot file was removed.
+pub fn is_abandoned(snapshot: &walpb::Snapshot, commit: u64, index: u64) -> bool {
+    snapshot.conf_state.is_some() && snapshot.index() > commit && snapshot.index() >= index
 }
 
 /// Checks that an index is not the highest possible one, because every index in a log must have a successor.

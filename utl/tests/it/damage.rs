@@ -189,6 +189,21 @@ fn a_log_without_its_first_segments_does_not_know_what_was_in_them() {
 }
 
 #[test]
+fn a_snapshot_that_was_never_installed_needs_no_db_file() {
+    let dir = tempfile::tempdir().unwrap();
+    let restore = restore(&snapshot(dir.path(), &[]));
+    let member_id = restore.run().unwrap().member_id;
+    let locked = files::lock(&restore.data_dir, &wal_dir(&restore.data_dir), WAIT).unwrap();
+    let (mut wal, _) = Wal::open(&locked, Options::default(), None, None).unwrap();
+    let conf_state = Some(forebay_proto::raftpb::ConfState { voters: vec![member_id], ..Default::default() });
+    wal.save_snapshot(&forebay_proto::walpb::Snapshot { index: Some(3), term: Some(1), conf_state }).unwrap();
+    let entries = [2, 3, 4].map(|index| Entry { term: Some(2), index: Some(index), ..Entry::default() });
+    wal.append(Some(&HardState { term: Some(2), vote: Some(1), commit: Some(4) }), &entries, true).unwrap();
+    drop((wal, locked));
+    assert_eq!(wrong(&restore.data_dir), []);
+}
+
+#[test]
 fn a_db_file_from_before_the_last_snapshot_needs_the_one_from_the_leader() {
     let dir = tempfile::tempdir().unwrap();
     let restore = restore(&snapshot(dir.path(), &[]));
