@@ -69,6 +69,20 @@ impl IncomingBody {
         Err(self)
     }
 
+    /// Waits until the body begins or ends. Takes the trailers if no data comes before them.
+    pub fn poll_lone_trailers(&self, cx: &Context<'_>) -> Poll<Option<HeaderMap>> {
+        let BodyKind::Streaming(inbox) = &self.0 else { return Poll::Ready(None) };
+        let mut state = inbox.state.lock();
+        if !state.pieces.is_empty() {
+            return Poll::Ready(None);
+        }
+        if state.end.is_some() {
+            return Poll::Ready(state.trailers.take());
+        }
+        wait(&mut state.reader, cx);
+        Poll::Pending
+    }
+
     /// Number of bytes that have arrived and were not read.
     pub fn unread(&self) -> usize {
         match &self.0 {

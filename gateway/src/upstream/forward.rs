@@ -44,7 +44,7 @@ use self::{
     upload::Upload,
 };
 use super::{
-    EndpointRank, Pool,
+    Pool,
     connections::{StreamUnavailable, connection::ConnectionSlot},
     endpoint::Endpoint,
     health::{stall_check, write_silence},
@@ -167,11 +167,6 @@ impl Pool {
                     }
                 }
             };
-            let has_good_endpoint = |tried| {
-                let endpoints = pool.endpoints.load();
-                let next = pool.candidate(&endpoints, method.scope, start_index, tried);
-                next.is_some_and(|next| next.present_rank() == EndpointRank::Good)
-            };
             match end {
                 ExchangeError::Unsent | ExchangeError::Refused if !upload.rewind() => {
                     return Err(CallFailure::Broken("the upstream refused a stream that is too long to retry".into()));
@@ -184,7 +179,8 @@ impl Pool {
                 }
                 ExchangeError::Overloaded(refusal) => {
                     tried.add(&endpoint);
-                    if !has_good_endpoint(tried) || !upload.rewind() || !pool.retry_budget.spend() {
+                    let has_other = pool.has_good_member(method.scope, start_index, tried).boxed().await;
+                    if !has_other || !upload.rewind() || !pool.retry_budget.spend() {
                         return Ok(refusal);
                     }
                     // Only one member is avoided. If all are overloaded, the last one would otherwise get every call.
@@ -203,7 +199,8 @@ impl Pool {
                 }
                 ExchangeError::UnknownToken(refusal) => {
                     tried.add(&endpoint);
-                    if !has_good_endpoint(tried) || !upload.rewind() {
+                    let has_other = pool.has_good_member(method.scope, start_index, tried).boxed().await;
+                    if !has_other || !upload.rewind() {
                         return Ok(refusal);
                     }
                     pool.metrics.retried("refused");

@@ -404,24 +404,54 @@ async fn overload_reaches_the_client_if_all_members_have_it_or_the_call_may_have
     }
 }
 
+const UNLOCK: &str = "/v3lockpb.Lock/Unlock";
+const INVALID_TOKEN: &str = "etcdserver: invalid auth token";
+
 /// The other members have let the token expire, because only one got the holder's keep-alives.
 #[tokio::test(start_paused = true)]
 async fn the_holder_of_a_lock_reaches_the_member_that_knows_its_token() {
-    const INVALID: &str = "etcdserver: invalid auth token";
-    let unlock = "/v3lockpb.Lock/Unlock";
     let election = |method| format!("/v3electionpb.Election/{method}");
     for (path, sent) in
-        [(unlock.to_owned(), 3), (election("Resign"), 3), (election("Proclaim"), 3), (PUT.to_owned(), 1)]
+        [(UNLOCK.to_owned(), 3), (election("Resign"), 3), (election("Proclaim"), 3), (PUT.to_owned(), 1)]
     {
         let setup = Setup::new(3).await;
-        setup.fakes.iter().for_each(|fake| _ = fake.then(FakeAction::Status(16, INVALID)));
-        assert_eq!(call(&setup.gateway.api(), request(&path, "")).await.status(), (16, INVALID.into()));
+        setup.fakes.iter().for_each(|fake| _ = fake.then(FakeAction::Status(16, INVALID_TOKEN)));
+        assert_eq!(call(&setup.gateway.api(), request(&path, "")).await.status(), (16, INVALID_TOKEN.into()));
         assert_eq!(setup.calls_received(), sent, "{path}");
     }
     let setup = Setup::new(3).await;
-    (0..6).for_each(|_| setup.fakes[..2].iter().for_each(|fake| _ = fake.then(FakeAction::Status(16, INVALID))));
+    (0..6).for_each(|_| setup.fakes[..2].iter().for_each(|fake| _ = fake.then(FakeAction::Status(16, INVALID_TOKEN))));
     for _ in 0..6 {
-        assert_eq!(call(&setup.gateway.api(), request(unlock, "")).await.status().0, 0);
+        assert_eq!(call(&setup.gateway.api(), request(UNLOCK, "")).await.status().0, 0);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_refused_token_does_not_send_an_unlock_to_a_frozen_member() {
+    for frozen in 0..3 {
+        let setup = Setup::new(3).await;
+        setup.fakes.iter().for_each(|fake| _ = fake.then(FakeAction::Status(2, INVALID_TOKEN)));
+        setup.fakes[frozen].freeze();
+        sleep(Duration::from_millis(600)).await;
+        let answer = timeout(Duration::from_secs(2), call(&setup.gateway.api(), request(UNLOCK, ""))).await;
+        assert_eq!(answer.expect("a response").status().1, INVALID_TOKEN);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_refusal_that_follows_the_head_also_sends_the_call_to_another_member() {
+    let refusals = [
+        (PUT, "etcdserver: too many requests"),
+        (PUT, "etcdserver: rpc not supported for learner"),
+        (UNLOCK, INVALID_TOKEN),
+    ];
+    for (path, refusal) in refusals {
+        let setup = Setup::new(2).await;
+        setup.fakes[0].then(FakeAction::StatusAfterHead(2, refusal));
+        for _ in 0..2 {
+            assert_eq!(call(&setup.gateway.api(), request(path, "")).await.status(), (0, String::new()));
+        }
+        assert_eq!(setup.calls_received(), 3, "{refusal}");
     }
 }
 

@@ -46,6 +46,8 @@ pub(crate) enum FakeAction {
     Slow(Duration, &'static str),
     /// Answers with a status in a trailers-only response.
     Status(i32, &'static str),
+    /// Sends the head, and a moment later only a status, as etcd does with TLS.
+    StatusAfterHead(i32, &'static str),
     /// Answers with one message, then a status in trailers.
     Trailers(&'static str, i32, &'static str),
     /// Resets the stream before the response head.
@@ -371,6 +373,11 @@ impl FakeMember {
                 reply(&mut respond, Some(message.into()), 0, "");
             }
             FakeAction::Status(code, text) => reply(&mut respond, None, code, text),
+            FakeAction::StatusAfterHead(code, text) => {
+                let mut stream = respond.send_response(head_of(200), false).unwrap();
+                time::sleep(Duration::from_millis(1)).await;
+                let _ = stream.send_trailers(grpc_status(code, text));
+            }
             FakeAction::Trailers(message, code, text) => reply(&mut respond, Some(message.into()), code, text),
             FakeAction::Reset(reason) => respond.send_reset(reason),
             FakeAction::ResetAfter(message, reason) => {

@@ -99,6 +99,18 @@ impl PoolState {
         }
     }
 
+    /// Returns true if a good endpoint outside `tried` has a member with a leader. Otherwise, a refusal is a better
+    /// response than another attempt, which may hang.
+    pub(super) async fn has_good_member(&self, scope: Scope, start_index: usize, tried: TriedEndpoints) -> bool {
+        let endpoints = Arc::clone(&self.endpoints.load());
+        let is_good = |endpoint: &Arc<Endpoint>| endpoint.present_rank() == EndpointRank::Good;
+        if !self.candidate(&endpoints, scope, start_index, tried).is_some_and(is_good) {
+            return false;
+        }
+        let best = self.best_member(&endpoints, scope, start_index, tried).await;
+        best.is_some_and(|(report, endpoint, _)| report == LeaderReport::HasLeader && is_good(endpoint))
+    }
+
     /// Selects an endpoint outside `tried` and a connection to it. The search begins at `start_index`. The call has
     /// waited `connecting_for` for a new connection.
     pub(super) fn pick_connection(

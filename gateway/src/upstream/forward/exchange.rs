@@ -14,7 +14,7 @@ use forebay_http2::{
     Error, Reason,
     client::{self, UploadSender},
 };
-use forebay_proto::methods::{Effect, Method, Rpc, Scope};
+use forebay_proto::methods::{Effect, Method, Rpc, Scope, Shape};
 use futures::{FutureExt as _, future::BoxFuture};
 use http::request;
 use http_body::Frame;
@@ -152,6 +152,15 @@ pub(crate) async fn exchange(
     }
     let (mut head, download) = response.into_parts();
     head.version = http::Version::default();
+    // With TLS, etcd sends an error as a head and then trailers. They are joined, because the retries below and the
+    // seats look for an error in the head.
+    if method.shape == Shape::Unary
+        && head.status == http::StatusCode::OK
+        && pump.pieces.is_none()
+        && let Some(trailers) = poll_fn(|cx| download.poll_lone_trailers(cx)).await
+    {
+        head.headers.extend(trailers);
+    }
     let code = grpc::code(&head.headers);
     if code == Some(Code::Unknown) && method.rpc.is_one_proposal() && response::is_overload(&head.headers) {
         return Err((ExchangeError::Overloaded(Response::from_parts(head, Body::empty()).into()), upload));
