@@ -10,8 +10,8 @@ use hyper_util::rt::TokioIo;
 use tokio_util::io::InspectReader;
 
 /// The error for a server that is known to speak no HTTP/1.1.
-pub(crate) const ONLY_HTTP2: &str =
-    "it speaks only HTTP/2, as some load balancers do; use the address of a member or gateway";
+pub(crate) const ONLY_HTTP2: &str = "it speaks only HTTP/2, as some load balancers do; use the address of a member \
+     or gateway, or the member's --listen-client-http-urls";
 /// The error for a server that closes the connection without a word.
 pub(crate) const EMPTY_RESPONSE: &str = "the response is empty, as from a port that requires TLS or HTTP/2, a \
      server without room for connections, or a load balancer without a backend";

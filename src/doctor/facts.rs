@@ -206,7 +206,7 @@ pub(super) struct Alarm {
 pub(super) async fn ask(targets: &[Target], find: impl Fn(&str) -> Option<Target>, user: &str) -> Vec<Endpoint> {
     let mut endpoints = ask_all(targets, user).await;
     try_token_of_first(targets, user, &mut endpoints).await;
-    let same = |a: &str, b: &str| a.trim_end_matches('/') == b.trim_end_matches('/');
+    join_ports(&mut endpoints);
     let mut tried: Vec<String> = Vec::new();
     // An endpoint of a gateway may be another gateway, or a member that names further voters.
     loop {
@@ -231,6 +231,27 @@ pub(super) async fn ask(targets: &[Target], find: impl Fn(&str) -> Option<Target
         others.retain(|other| other.status.as_ref().is_some_and(|status| is_expected(&other.url, status.member_id)));
         tried.extend(new);
         endpoints.append(&mut others);
+    }
+}
+
+fn same(a: &str, b: &str) -> bool {
+    a.trim_end_matches('/') == b.trim_end_matches('/')
+}
+
+/// Makes one endpoint of the two ports of a member with `--listen-client-http-urls`. The facts come from its port for
+/// HTTP, and its advertised URL serves gRPC.
+fn join_ports(endpoints: &mut Vec<Endpoint>) {
+    let has_only_grpc = |port: &&Endpoint| port.health.0 == 415 || port.silent.as_deref() == Some(ONLY_HTTP2);
+    let grpc_urls: Vec<String> = endpoints.iter().filter(has_only_grpc).map(|port| port.url.clone()).collect();
+    for url in grpc_urls {
+        let is_http_port = |port: &&mut Endpoint| {
+            let is_own = |id: u64| port.status.as_ref().is_some_and(|status| status.member_id == id);
+            port.without_grpc.is_some() && port.voter_urls.iter().any(|(id, listed)| is_own(*id) && same(listed, &url))
+        };
+        if let Some(port) = endpoints.iter_mut().find(is_http_port) {
+            port.without_grpc = None;
+            endpoints.retain(|endpoint| endpoint.url != url);
+        }
     }
 }
 

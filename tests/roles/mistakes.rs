@@ -196,6 +196,8 @@ fn the_doctor_warns_about_a_port_without_grpc() {
     };
     let found = findings(&http_only);
     assert!(found.contains("answers HTTP/1.1 but not gRPC"), "{found}");
+    let found = findings(&format!("http://127.0.0.1:{},{http_only}", member.port));
+    assert!(found.contains("1 of 1 answer and are healthy") && !found.contains("gRPC"), "{found}");
     drop(member);
     let member = Role::member(dir, &dir.join("data"), "http", &[]);
     let found = findings(&format!("http://127.0.0.1:{}", member.port));
