@@ -188,32 +188,30 @@ fn a_log_without_its_first_segments_does_not_know_what_was_in_them() {
     assert!(text.contains("expected an index that the log knows, 3 to 5, found 1"), "{text}");
 }
 
-#[test]
-fn a_snapshot_that_was_never_installed_needs_no_db_file() {
-    let dir = tempfile::tempdir().unwrap();
-    let restore = restore(&snapshot(dir.path(), &[]));
+/// Restores a member. Its log then gets a snapshot record at `index` and these entries, all committed.
+fn restore_with_snapshot_record(dir: &Path, index: u64, entries: &[Entry]) -> Restore {
+    let restore = restore(&snapshot(dir, &[]));
     let member_id = restore.run().unwrap().member_id;
     let locked = files::lock(&restore.data_dir, &wal_dir(&restore.data_dir), WAIT).unwrap();
     let (mut wal, _) = Wal::open(&locked, Options::default(), None, None).unwrap();
     let conf_state = Some(forebay_proto::raftpb::ConfState { voters: vec![member_id], ..Default::default() });
-    wal.save_snapshot(&forebay_proto::walpb::Snapshot { index: Some(3), term: Some(1), conf_state }).unwrap();
-    let entries = [2, 3, 4].map(|index| Entry { term: Some(2), index: Some(index), ..Entry::default() });
-    wal.append(Some(&HardState { term: Some(2), vote: Some(1), commit: Some(4) }), &entries, true).unwrap();
-    drop((wal, locked));
-    assert_eq!(wrong(&restore.data_dir), []);
+    wal.save_snapshot(&forebay_proto::walpb::Snapshot { index: Some(index), term: Some(1), conf_state }).unwrap();
+    let commit = Some(entries.last().map_or(index, Entry::index));
+    wal.append(Some(&HardState { term: Some(1), vote: Some(1), commit }), entries, true).unwrap();
+    restore
+}
+
+#[test]
+fn a_snapshot_that_was_never_installed_needs_no_db_file() {
+    let dir = tempfile::tempdir().unwrap();
+    let entries = [2, 3, 4].map(|index| Entry { term: Some(1), index: Some(index), ..Entry::default() });
+    assert_eq!(wrong(&restore_with_snapshot_record(dir.path(), 3, &entries).data_dir), []);
 }
 
 #[test]
 fn a_db_file_from_before_the_last_snapshot_needs_the_one_from_the_leader() {
     let dir = tempfile::tempdir().unwrap();
-    let restore = restore(&snapshot(dir.path(), &[]));
-    let member_id = restore.run().unwrap().member_id;
-    let locked = files::lock(&restore.data_dir, &wal_dir(&restore.data_dir), WAIT).unwrap();
-    let (mut wal, _) = Wal::open(&locked, Options::default(), None, None).unwrap();
-    let conf_state = Some(forebay_proto::raftpb::ConfState { voters: vec![member_id], ..Default::default() });
-    wal.save_snapshot(&forebay_proto::walpb::Snapshot { index: Some(9), term: Some(1), conf_state }).unwrap();
-    wal.append(Some(&HardState { term: Some(1), vote: Some(1), commit: Some(9) }), &[], true).unwrap();
-    drop((wal, locked));
+    let restore = restore_with_snapshot_record(dir.path(), 9, &[]);
     let (what, text) = one_wrong(&restore.data_dir);
     assert!(what == "agreement" && text.contains("last snapshot on, 9 to 9, found 1"), "{text}");
     fs::write(db_path(&restore.data_dir).with_file_name("0000000000000009.snap.db"), "").unwrap();
