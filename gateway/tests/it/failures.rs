@@ -456,6 +456,23 @@ async fn a_refusal_that_follows_the_head_also_sends_the_call_to_another_member()
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_timeout_that_follows_the_head_lowers_the_seats() {
+    let seats_after = async |code, text| {
+        let setup = Setup::new(1).await;
+        for _ in 0..2000 {
+            setup.fakes[0].then(FakeAction::StatusAfterHead(code, text));
+            assert_eq!(call(&setup.gateway.api(), request(PUT, "p")).await.status().1, text);
+        }
+        let housekeeping = setup.gateway.admission().run(None);
+        timeout(Duration::from_millis(1), housekeeping).await.expect_err("it updates the gauges");
+        setup.metric("forebay_admission_seats", &[("state", "limit")])
+    };
+    let overloaded = seats_after(14, "etcdserver: request timed out").await;
+    let healthy = seats_after(3, "etcdserver: key is not provided").await;
+    assert!(overloaded + 100.0 < healthy, "{overloaded} and {healthy} seats");
+}
+
+#[tokio::test(start_paused = true)]
 async fn calls_that_get_no_seat_because_of_an_outage_may_be_retried() {
     let setup = Setup::new(1).await;
     let api = setup.gateway.api();
