@@ -184,6 +184,19 @@ async fn no_write_goes_to_a_frozen_member_when_the_others_are_late_too() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn no_write_goes_to_a_frozen_member_that_answered_last_before_the_others_paused() {
+    let setup = Setup::new(3).await;
+    let api = setup.gateway.api();
+    sleep(Duration::from_secs(1)).await;
+    assert_eq!(call(&api, request(PUT, "x")).await.status().0, 0);
+    setup.fakes.iter().for_each(|fake| fake.set_check_delay(SILENCE_MAX));
+    setup.fakes.iter().find(|fake| !fake.received().is_empty()).expect("one has the write").freeze();
+    sleep(SILENCE_MAX).await;
+    let answer = timeout(2 * SILENCE_MAX, call(&api, request(PUT, "x"))).await;
+    assert_eq!(answer.expect("a response").status().0, 0);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_read_at_a_frozen_member_is_hedged() {
     let setup = Setup::new(2).await;
     for _ in 0..2 {

@@ -9,7 +9,7 @@ use std::{
 };
 
 use forebay_proto::methods::{Method, Priority, Scope};
-use futures::{FutureExt as _, StreamExt as _, stream::FuturesOrdered};
+use futures::{FutureExt as _, StreamExt as _, future, stream::FuturesOrdered};
 use tokio::time::{self, Instant};
 
 use crate::upstream::{
@@ -63,6 +63,22 @@ pub(super) enum NoConnection {
 /// The chosen member's report, its endpoint, and the endpoints that the call should avoid.
 type BestMember<'a> = (LeaderReport, &'a Arc<Endpoint>, TriedEndpoints);
 
+/// How long after all members have fallen silent calls wait for the first one to answer. Only that shows which of them
+/// have paused, and which is gone.
+const ALL_SILENT_MAX: Duration = Duration::from_millis(800);
+
+/// Waits until a member outside `tried` answers its leader check, if they all fell silent a moment ago.
+async fn has_silence_ended(endpoints: &[Arc<Endpoint>], tried: TriedEndpoints) -> bool {
+    let left = || endpoints.iter().filter(|endpoint| !tried.has(endpoint) && endpoint.is_connected());
+    let mut reports: Vec<_> = left().map(|endpoint| endpoint.liveness.reports()).collect();
+    let silent_for = left().map(|endpoint| endpoint.liveness.silent_for()).min().unwrap_or_default();
+    if silent_for.is_zero() {
+        return false;
+    }
+    let answered = future::select_all(reports.iter_mut().map(|report| report.changed().boxed()));
+    time::timeout(ALL_SILENT_MAX.saturating_sub(silent_for), answered).await.is_ok()
+}
+
 impl Pool {
     /// Waits until an endpoint takes calls.
     pub async fn ready(&self) {
@@ -92,7 +108,12 @@ impl PoolState {
         if self.candidate(&endpoints, scope, start_index, tried).is_none_or(is_usable) {
             return tried;
         }
-        match self.best_member(&endpoints, scope, start_index, tried).boxed().await {
+        let best_member = || self.best_member(&endpoints, scope, start_index, tried).boxed();
+        let mut best = best_member().await;
+        if best.is_none() && scope == Scope::Cluster && has_silence_ended(&endpoints, tried).boxed().await {
+            best = best_member().await;
+        }
+        match best {
             Some((_, _, unusable)) => unusable,
             None if scope == Scope::Cluster => tried.with_all_but_the_last_heard(&endpoints),
             None => tried,
