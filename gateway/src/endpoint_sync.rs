@@ -44,9 +44,12 @@ impl DroppedEndpoints {
     /// Returns their addresses if an outage has just begun, and there are any.
     fn check(&mut self, used: &[Address], is_connected: bool) -> Option<String> {
         let has_outage_begun = std::mem::replace(&mut self.was_connected, is_connected) && !is_connected;
+        if !has_outage_begun {
+            return None;
+        }
         let dropped = self.given.iter().filter(|address| !used.contains(address));
         let dropped: Vec<String> = dropped.map(Address::to_string).collect();
-        (has_outage_begun && !dropped.is_empty()).then(|| dropped.join(","))
+        (!dropped.is_empty()).then(|| dropped.join(","))
     }
 }
 

@@ -213,7 +213,7 @@ pub(super) async fn ask(targets: &[Target], find: impl Fn(&str) -> Option<Target
         let behind = upstream_urls(&endpoints);
         let answered = |id: u64| endpoints.iter().flat_map(|endpoint| &endpoint.status).any(|own| own.member_id == id);
         let earlier = || endpoints.iter().map(|endpoint| &endpoint.url).chain(&tried);
-        let is_new = |url: &String| earlier().all(|earlier| !same(earlier, url));
+        let is_new = |url: &String| earlier().all(|earlier| !same_url(earlier, url));
         let mut asked = BTreeSet::new();
         // Each round tries one more URL of a voter.
         let voters: Vec<(u64, String)> = (endpoints.iter().filter(|endpoint| endpoint.upstream().is_empty()))
@@ -227,14 +227,15 @@ pub(super) async fn ask(targets: &[Target], find: impl Fn(&str) -> Option<Target
         }
         let mut others = ask_members(new.iter().filter_map(|url| find(url)).collect()).await;
         // A URL such as localhost may lead to another member from here.
-        let is_expected = |url: &str, found: u64| voters.iter().all(|(id, listed)| !same(listed, url) || *id == found);
+        let is_expected =
+            |url: &str, found: u64| voters.iter().all(|(id, listed)| !same_url(listed, url) || *id == found);
         others.retain(|other| other.status.as_ref().is_some_and(|status| is_expected(&other.url, status.member_id)));
         tried.extend(new);
         endpoints.append(&mut others);
     }
 }
 
-fn same(a: &str, b: &str) -> bool {
+fn same_url(a: &str, b: &str) -> bool {
     a.trim_end_matches('/') == b.trim_end_matches('/')
 }
 
@@ -246,7 +247,8 @@ fn join_ports(endpoints: &mut Vec<Endpoint>) {
     for url in grpc_urls {
         let is_http_port = |port: &&mut Endpoint| {
             let is_own = |id: u64| port.status.as_ref().is_some_and(|status| status.member_id == id);
-            port.without_grpc.is_some() && port.voter_urls.iter().any(|(id, listed)| is_own(*id) && same(listed, &url))
+            port.without_grpc.is_some()
+                && port.voter_urls.iter().any(|(id, listed)| is_own(*id) && same_url(listed, &url))
         };
         if let Some(port) = endpoints.iter_mut().find(is_http_port) {
             port.without_grpc = None;

@@ -179,7 +179,8 @@ impl Pool {
                 }
                 ExchangeError::Overloaded(refusal) => {
                     tried.add(&endpoint);
-                    let has_other = pool.has_good_member(method.scope, start_index, tried).boxed().await;
+                    let has_other = pool.retry_budget.can_spend()
+                        && pool.has_good_member(method.scope, start_index, tried).boxed().await;
                     if !has_other || !upload.rewind() || !pool.retry_budget.spend() {
                         return Ok(refusal);
                     }

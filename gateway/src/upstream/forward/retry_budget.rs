@@ -31,6 +31,11 @@ impl RetryBudget {
         }
     }
 
+    /// Returns whether the savings suffice for one retry.
+    pub(crate) fn can_spend(&self) -> bool {
+        self.saved.load(Ordering::Relaxed) >= COST
+    }
+
     /// Pays for one retry. Returns false if the savings do not suffice.
     pub(crate) fn spend(&self) -> bool {
         let pay = |saved: u32| saved.checked_sub(COST);
