@@ -8,7 +8,7 @@ pub(crate) mod interruption;
 pub(crate) mod message_filter;
 pub(crate) mod watch_scanner;
 
-use std::{pin::Pin, time::Duration};
+use std::{ops::Range, pin::Pin, time::Duration};
 
 use bytes::{Buf as _, Bytes, BytesMut};
 use forebay_edge::{
@@ -19,8 +19,10 @@ use forebay_proto::{
     Error, VERIFY_ONLY_KEY,
     health::{HealthCheckResponse, health_check_response::ServingStatus},
 };
+use futures::{StreamExt as _, TryStreamExt as _, future, stream};
 use http::{HeaderMap, header::CONTENT_LENGTH};
-use http_body_util::BodyExt as _;
+use http_body::Frame;
+use http_body_util::{BodyExt as _, BodyStream, StreamBody};
 use prost::Message as _;
 use tonic::{Code, Status};
 
@@ -118,6 +120,36 @@ impl ResponseReader {
             }
             self.read_on().await?;
         }
+    }
+
+    /// Reads until `find` has a result for what has arrived of the next message, or until the end.
+    pub(crate) async fn read_until<T>(&mut self, find: impl Fn(&[u8]) -> Option<T>) -> Result<Option<T>, CallFailure> {
+        while self.trailers.is_none() {
+            if let [0, _, _, _, _, message @ ..] = &self.buffer[..]
+                && let Some(found) = find(message)
+            {
+                return Ok(Some(found));
+            }
+            self.read_on().await?;
+        }
+        Ok(None)
+    }
+
+    /// Returns a body whose message consists of `head` and this range of the next message, and which ends as the
+    /// response does. The start of the range must have arrived, and the end of the response must not.
+    pub(crate) fn into_excerpt(self, head: &[u8], range: Range<usize>) -> Body {
+        let arrived = &self.buffer[PREFIX + range.start..];
+        let arrived = &arrived[..arrived.len().min(range.len())];
+        let first = [&grpc::prefix(head.len() + range.len()), head, arrived].concat();
+        let mut left = range.len() - arrived.len();
+        let rest = BodyStream::new(self.body).try_filter_map(move |mut frame| {
+            if let Some(data) = frame.data_mut() {
+                data.truncate(left);
+                left -= data.len();
+            }
+            future::ok(Some(frame).filter(|frame| !frame.data_ref().is_some_and(Bytes::is_empty)))
+        });
+        Body::new(StreamBody::new(stream::iter([Ok(Frame::data(first.into()))]).chain(rest)))
     }
 
     /// Reads a unary response to its end. See [`unary`].

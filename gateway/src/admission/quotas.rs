@@ -13,6 +13,7 @@ mod counting;
 mod deadline;
 mod guard;
 mod guard_value;
+mod guarded_response;
 mod guarded_writes;
 mod object_quotas;
 mod object_sizes;

@@ -126,6 +126,12 @@ impl RequestSummary {
         })
     }
 
+    /// Returns true if a put or a delete of a write covers this key.
+    pub(crate) fn may_write(&self, key: &[u8]) -> bool {
+        let is_read = |index: usize| self.txn_ranges.binary_search_by_key(&index, |(at, _)| *at).is_ok();
+        self.keys.iter().enumerate().any(|(index, keys)| keys.contains(key) && !is_read(index))
+    }
+
     /// Returns the memory that the summary takes. For a txn of many short operations, it is more than the message's.
     pub(crate) fn memory_bytes(&self) -> usize {
         self.keys.capacity() * size_of::<KeyRange>()

@@ -142,7 +142,7 @@ impl QuotaExceeded {
 impl fmt::Display for QuotaExceeded {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let QuotaExceeded { quota, resource, prefix, used, hard, requested } = self;
-        let prefix = prefix.escape_ascii();
+        let prefix = if prefix.is_empty() { "\"\"".to_owned() } else { prefix.escape_ascii().to_string() };
         match resource {
             Resource::ObjectBytes => {
                 write!(

@@ -68,20 +68,19 @@ pub(super) struct QuotaCaller<'a, S> {
 }
 
 impl<S: Handler> QuotaCaller<'_, S> {
-    /// Sends a framed message, and returns the message of the response.
-    pub(super) async fn call(&self, path: &str, frame: Bytes) -> Result<Bytes, ReadFailure> {
+    /// Sends a framed message.
+    pub(super) async fn call(&self, path: &str, frame: Bytes) -> Result<Box<Response>, CallFailure> {
         let mut request = http::Request::new(Body::full(frame));
         *request.method_mut() = http::Method::POST;
         *request.uri_mut() = path.parse().expect("a method's path is a URI");
         *request.headers_mut() = self.headers.clone();
         let call = Call::new(Method::find(path), self.deadline, Some(Arc::clone(&self.admitted)), request);
-        let response = self.inner.handle(call).boxed().await?;
-        let (message, _) = response::unary_of_any_length(response).await?.map_err(ReadFailure::Status)?;
-        Ok(message)
+        self.inner.handle(call).boxed().await
     }
 
     async fn read_as_client<M: Message + Default>(&self, path: &str, request: &impl Message) -> Result<M, ReadFailure> {
-        let message = self.call(path, grpc::encode(request)).await?;
+        let response = self.call(path, grpc::encode(request)).await?;
+        let (message, _) = response::unary_of_any_length(response).await?.map_err(ReadFailure::Status)?;
         Ok(M::decode(message).map_err(|_| invalid_response())?)
     }
 

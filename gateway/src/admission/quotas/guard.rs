@@ -7,7 +7,7 @@
 //! Gateways of earlier releases compare the mod revision and put an empty value. A guard without a value is therefore
 //! compared that way too. If a comparison fails, the txn returns the current state.
 
-use bytes::{BufMut as _, Bytes, BytesMut};
+use bytes::Bytes;
 use forebay_edge::grpc;
 use forebay_proto::{
     KeyRange,
@@ -20,21 +20,24 @@ use forebay_proto::{
     methods::{Method, TXN},
     mvccpb::KeyValue,
 };
-use prost::{Message as _, encoding};
+use prost::{
+    Message as _,
+    encoding::{self, WireType},
+};
 
 use super::{
     budget::{CountedBudget, GuardedCount, ObjectBudget},
     guard_value::GuardValue,
 };
-use crate::protobuf::{FieldValue, fields, next_field};
+use crate::request::summary::RequestSummary;
 
 /// Operations that an etcd accepts in a txn by default. Its flag `--max-txn-ops` changes the limit.
 pub(super) const OPS_MAX: usize = 128;
 /// The field number of `TxnRequest.success`.
 const SUCCESS: u32 = 2;
 /// The field numbers of `RequestOp.request_put` and `RequestOp.request_txn`. `ResponseOp` uses the same ones.
-const PUT_OP: u32 = 2;
-const TXN_OP: u32 = 4;
+pub(super) const PUT_OP: u32 = 2;
+pub(super) const TXN_OP: u32 = 4;
 
 /// The revision with which a request reads the present state.
 pub(super) const LATEST: i64 = 0;
@@ -159,39 +162,73 @@ fn compare(key: &Bytes, target: CompareTarget, result: CompareResult, operand: T
     Compare { result, target, key: key.clone(), target_union: Some(operand), ..Compare::default() }
 }
 
-/// The framed txn around a Put or a Txn. The client's message is copied unchanged, with any fields of later releases.
-pub(super) fn wrap(method: &Method, message: &Bytes, updates: &[GuardUpdate<'_>]) -> Bytes {
+/// A Put or a Txn inside txns of the gateway. Its message is copied unchanged, with any fields of later releases.
+pub(super) struct WrappedWrite {
+    /// The outermost txn, framed.
+    pub(super) txn: Bytes,
+    /// The field number of the client's operation.
+    pub(super) op: u32,
+    /// The number of txns around it.
+    pub(super) depth: usize,
+}
+
+/// Wraps a write in a txn with guards.
+pub(super) fn wrap(
+    method: &Method,
+    message: &Bytes,
+    summary: Option<&RequestSummary>,
+    updates: &[GuardUpdate<'_>],
+) -> WrappedWrite {
     let mut guards = TxnRequest::default();
     for update in updates {
         guards.compare.extend(update.comparisons());
         guards.success.push(RequestOp { request: Some(Request::RequestPut(update.put())) });
         guards.failure.extend(read_guard_ops(update.budget));
     }
-    with_operation(&guards, method, message)
+    let (op, guards) = (op_of(method), guards.encode_to_vec());
+    let own = as_success(op, message);
+    // The client's operation comes first, because ranges after any write report the next revision. But if it deletes
+    // a guard, a later put with `ignore_value` crashes etcd.
+    let is_spared = |guard: &Bytes| summary.is_some_and(|summary| !summary.may_write(guard));
+    let parts =
+        if updates.iter().all(|update| is_spared(&update.budget.guard)) { [own, guards] } else { [guards, own] };
+    WrappedWrite { txn: grpc::framed(&parts.concat()), op, depth: 1 }
 }
 
-/// The framed txn around a Put or a Txn that succeeds only if these keys exist.
+/// Wraps a write in a txn that succeeds only if these keys exist.
 ///
 /// Before 3.5.33, 3.6.14 and 3.7.1, etcd does not count nested puts, and would carry them out in spite of a NOSPACE
 /// alarm. So a Txn gets one more txn around it, with a put in the branch that is never taken.
-pub(super) fn wrap_update(method: &Method, message: &Bytes, keys: &[&Bytes]) -> Bytes {
+pub(super) fn wrap_update(method: &Method, message: &Bytes, keys: &[&Bytes]) -> WrappedWrite {
     let exists = |key: &&Bytes| compare(key, CompareTarget::Mod, CompareResult::Greater, TargetUnion::ModRevision(0));
     let condition = TxnRequest { compare: keys.iter().map(exists).collect(), ..TxnRequest::default() };
-    let txn = with_operation(&condition, method, message);
-    if method.path != TXN {
-        return txn;
+    let op = op_of(method);
+    let txn = [condition.encode_to_vec(), as_success(op, message)].concat();
+    if op == PUT_OP {
+        return WrappedWrite { txn: grpc::framed(&txn), op, depth: 1 };
     }
     let put = Request::RequestPut(PutRequest { key: keys[0].clone(), ..PutRequest::default() });
     let outer = TxnRequest { failure: vec![RequestOp { request: Some(put) }], ..TxnRequest::default() };
-    with_operation(&outer, method, &txn.slice(grpc::PREFIX..))
+    WrappedWrite { txn: grpc::framed(&[outer.encode_to_vec(), as_success(op, &txn.into())].concat()), op, depth: 2 }
 }
 
-/// Reads the response to [`wrap_update`].
-pub(super) fn unwrap_update(method: &Method, message: &Bytes) -> Option<GuardedOutcome> {
-    match unwrap(method, message, 0)? {
-        GuardedOutcome::Written(inner) if method.path == TXN => unwrap(method, &inner, 0),
-        outcome => Some(outcome),
-    }
+fn op_of(method: &Method) -> u32 {
+    if method.path == TXN { TXN_OP } else { PUT_OP }
+}
+
+/// Encodes a message as one operation of `TxnRequest.success`.
+fn as_success(op: u32, message: &Bytes) -> Vec<u8> {
+    let mut field = Vec::with_capacity(message.len() + 16);
+    encoding::encode_key(SUCCESS, WireType::LengthDelimited, &mut field);
+    encoding::encode_varint(encoding::bytes::encoded_len(op, message) as u64, &mut field);
+    encoding::bytes::encode(op, message, &mut field);
+    field
+}
+
+/// Reads the state of each of `budgets` budgets from the response to [`wrap`], if a comparison has failed.
+pub(super) fn parse_conflict(response: TxnResponse, budgets: usize) -> Option<Vec<GuardedCount>> {
+    let mut ranges = ranges(response)?.into_iter();
+    (0..budgets).map(|_| next_guarded_count(&mut ranges)).collect()
 }
 
 /// Returns txns that do nothing, and together need the same permissions as this one. Their operations are in the branch
@@ -204,76 +241,9 @@ pub(super) fn permission_probes(txn: TxnRequest) -> impl Iterator<Item = TxnRequ
     branches.into_iter().filter(|ops| !ops.is_empty()).map(|failure| TxnRequest { failure, ..TxnRequest::default() })
 }
 
-fn with_operation(txn: &TxnRequest, method: &Method, message: &Bytes) -> Bytes {
-    let op = if method.path == TXN { TXN_OP } else { PUT_OP };
-    let mut inner = BytesMut::with_capacity(message.len() + 16);
-    encoding::bytes::encode(op, message, &mut inner);
-    let inner = inner.freeze();
-    let mut outer = BytesMut::with_capacity(inner.len() + 256);
-    txn.encode(&mut outer).expect("BytesMut grows as needed");
-    // The client's operation must come last. It may delete a guard, and a later put with `ignore_value` crashes etcd.
-    encoding::bytes::encode(SUCCESS, &inner, &mut outer);
-    grpc::framed(&outer)
-}
-
-/// The outcome of a guarded write.
-#[derive(Debug, PartialEq)]
-pub(super) enum GuardedOutcome {
-    /// The write succeeded. Contains its response.
-    Written(Bytes),
-    /// Other writes came first. Contains the current state of each budget.
-    Conflict(Vec<GuardedCount>),
-}
-
-/// Reads the response to [`wrap`]. `budgets` is the number of budgets.
-pub(super) fn unwrap(method: &Method, message: &Bytes, budgets: usize) -> Option<GuardedOutcome> {
-    let (mut header, mut succeeded, mut last) = (Bytes::new(), false, None);
-    each(message, |tag, value| match (tag, value) {
-        (1, FieldValue::Bytes(bytes)) => header = message.slice_ref(bytes),
-        (2, FieldValue::Varint(flag)) => succeeded = flag != 0,
-        (3, FieldValue::Bytes(bytes)) => last = Some(message.slice_ref(bytes)),
-        _ => {}
-    })?;
-    if !succeeded {
-        let mut ranges = ranges(TxnResponse::decode(message.clone()).ok()?)?.into_iter();
-        return (0..budgets)
-            .map(|_| next_guarded_count(&mut ranges))
-            .collect::<Option<Vec<_>>>()
-            .map(GuardedOutcome::Conflict);
-    }
-    let op = if method.path == TXN { TXN_OP } else { PUT_OP };
-    let response = last?;
-    let mut inner = None;
-    each(&response, |tag, value| match value {
-        FieldValue::Bytes(bytes) if tag == op => inner = Some(response.slice_ref(bytes)),
-        _ => {}
-    })?;
-    let inner = inner?;
-    // The inner response gets the header of the outer one, because its own is incomplete. All other fields are copied.
-    let mut answer = BytesMut::with_capacity(inner.len() + header.len() + 8);
-    encoding::bytes::encode(1, &header, &mut answer);
-    let mut rest = &inner[..];
-    while !rest.is_empty() {
-        let whole = rest;
-        let (tag, _) = next_field(&mut rest)?;
-        if tag != 1 {
-            answer.put_slice(&whole[..whole.len() - rest.len()]);
-        }
-    }
-    Some(GuardedOutcome::Written(answer.freeze()))
-}
-
-fn each<'a>(message: &'a [u8], mut visit: impl FnMut(u32, FieldValue<'a>)) -> Option<()> {
-    fields(message, |tag, value| {
-        visit(tag, value);
-        Some(())
-    })
-}
-
 #[cfg(test)]
 mod tests {
     use forebay_edge::grpc::PREFIX;
-    use forebay_proto::etcdserverpb::{PutResponse, ResponseHeader};
 
     use super::*;
 
@@ -283,14 +253,15 @@ mod tests {
         let budget = ObjectBudget::new("small", b"/q/", 10);
         let message = put.encode_to_vec().into();
         let updates = [GuardUpdate::new(&budget, GuardedCount { mod_revision: 41, ..Default::default() }, 1, 1)];
-        let frame = wrap(Method::find("/etcdserverpb.KV/Put"), &message, &updates);
+        let frame =
+            wrap(Method::find("/etcdserverpb.KV/Put"), &message, Some(&RequestSummary::default()), &updates).txn;
         let txn = TxnRequest::decode(frame.slice(PREFIX..)).unwrap();
         let guard = PutRequest {
             key: "forebay/quota/small:/q/".into(),
             value: updates[0].value.encode(),
             ..Default::default()
         };
-        let puts = [guard, put].map(|put| RequestOp { request: Some(Request::RequestPut(put)) });
+        let puts = [put, guard].map(|put| RequestOp { request: Some(Request::RequestPut(put)) });
         assert_eq!(txn.success, puts);
         let [compare] = &txn.compare[..] else { panic!("{txn:?}") };
         assert_eq!((compare.result(), compare.target()), (CompareResult::Equal, CompareTarget::Mod));
@@ -299,29 +270,10 @@ mod tests {
     }
 
     #[test]
-    fn the_answer_is_the_inner_one_with_the_outer_header() {
-        let header = ResponseHeader { cluster_id: 1, revision: 9, ..Default::default() };
-        let op = |response| ResponseOp { response: Some(response) };
-        let inner = TxnResponse {
-            header: Some(ResponseHeader { revision: 9, ..Default::default() }),
-            succeeded: true,
-            responses: vec![op(Response::ResponsePut(PutResponse::default()))],
-        };
-        let outer = TxnResponse {
-            header: Some(header),
-            succeeded: true,
-            responses: vec![
-                op(Response::ResponsePut(PutResponse::default())),
-                op(Response::ResponseTxn(inner.clone())),
-            ],
-        };
-        let answer = unwrap(Method::find(TXN), &outer.encode_to_vec().into(), 1).unwrap();
-        let GuardedOutcome::Written(answer) = answer else { panic!("{answer:?}") };
-        assert_eq!(TxnResponse::decode(answer).unwrap(), TxnResponse { header: Some(header), ..inner });
-        let counted = RangeResponse { count: 7, ..Default::default() };
-        let responses = [RangeResponse::default(), counted].map(|range| op(Response::ResponseRange(range)));
-        let overtaken = TxnResponse { header: Some(header), succeeded: false, responses: responses.into() };
-        let answer = unwrap(Method::find(TXN), &overtaken.encode_to_vec().into(), 1).unwrap();
-        assert_eq!(answer, GuardedOutcome::Conflict(vec![GuardedCount { objects: 7, ..Default::default() }]));
+    fn a_conflict_has_the_count_of_each_budget() {
+        let ranges = [RangeResponse::default(), RangeResponse { count: 7, ..Default::default() }];
+        let responses = ranges.map(|range| ResponseOp { response: Some(Response::ResponseRange(range)) }).into();
+        let overtaken = TxnResponse { responses, ..Default::default() };
+        assert_eq!(parse_conflict(overtaken, 1), Some(vec![GuardedCount { objects: 7, ..Default::default() }]));
     }
 }

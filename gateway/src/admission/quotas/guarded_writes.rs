@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use forebay_edge::{Response, grpc};
+use forebay_edge::Response;
 use forebay_policies::quota::Resource;
 use forebay_proto::{
     Error,
@@ -24,7 +24,8 @@ use super::{
     QuotaLayer,
     budget::{CountedBudget, GuardState},
     counting::{EarlyAnswer, QuotaCaller, ReadFailure, in_time, invalid_response, status_response},
-    guard::{self, GuardUpdate, GuardedOutcome},
+    guard::{self, GuardUpdate, WrappedWrite},
+    guarded_response::{self, GuardedOutcome},
     object_quotas::BudgetDemand,
     undecided,
 };
@@ -70,7 +71,7 @@ impl<S: Handler> QuotaLayer<S> {
                 drop(locked);
                 let sent_at = Instant::now();
                 match send(upstream, call.method, &updates).await? {
-                    Attempt::Decided(GuardedOutcome::Written(answer)) => return Ok(reply(&answer)),
+                    Attempt::Decided(GuardedOutcome::Written(answer)) => return Ok(answer),
                     Attempt::Decided(GuardedOutcome::Conflict(_)) => outdated = Some(sent_at),
                     Attempt::GuardRefused => is_guard_refused = true,
                 }
@@ -86,9 +87,11 @@ impl<S: Handler> QuotaLayer<S> {
                 match result {
                     Attempt::Decided(GuardedOutcome::Written(answer)) => {
                         record_write(&mut locked, &updates);
-                        return Ok(reply(&answer));
+                        return Ok(answer);
                     }
-                    Attempt::Decided(GuardedOutcome::Conflict(counts)) => {
+                    Attempt::Decided(GuardedOutcome::Conflict(response)) => {
+                        let counts =
+                            guard::parse_conflict(response, locked.len()).ok_or_else(|| Err(invalid_response()))?;
                         let states = locked.iter_mut().zip(counts);
                         states.for_each(|((_, state), count)| **state = GuardState::counted(count));
                     }
@@ -208,17 +211,13 @@ fn contended(demand: &BudgetDemand<'_>) -> EarlyAnswer {
     Ok(undecided(demand.quota, "timed out behind other writes near its limit").response())
 }
 
-fn reply(message: &[u8]) -> Box<Response> {
-    grpc::reply(grpc::framed(message)).into()
-}
-
 async fn send(
     upstream: &QuotaCaller<'_, impl Handler>,
     method: &Method,
     updates: &[GuardUpdate<'_>],
 ) -> Result<Attempt, EarlyAnswer> {
-    let txn = guard::wrap(method, &upstream.admitted.message, updates);
-    send_wrapped(upstream, txn, |response| guard::unwrap(method, response, updates.len())).await
+    let admitted = &upstream.admitted;
+    send_wrapped(upstream, guard::wrap(method, &admitted.message, admitted.summary.as_ref(), updates)).await
 }
 
 /// Sends a write on the condition that its keys exist. Returns `None` if nothing was written for that reason, or
@@ -228,25 +227,20 @@ pub(super) async fn send_as_update(
     method: &Method,
     keys: &[&Bytes],
 ) -> Result<Option<Box<Response>>, EarlyAnswer> {
-    let txn = guard::wrap_update(method, &upstream.admitted.message, keys);
-    match send_wrapped(upstream, txn, |response| guard::unwrap_update(method, response)).await? {
-        Attempt::Decided(GuardedOutcome::Written(answer)) => Ok(Some(reply(&answer))),
+    match send_wrapped(upstream, guard::wrap_update(method, &upstream.admitted.message, keys)).await? {
+        Attempt::Decided(GuardedOutcome::Written(answer)) => Ok(Some(answer)),
         Attempt::Decided(GuardedOutcome::Conflict(_)) | Attempt::GuardRefused => Ok(None),
     }
 }
 
-/// Sends the txn around a write, and reads the response with `unwrap`.
-async fn send_wrapped(
-    upstream: &QuotaCaller<'_, impl Handler>,
-    txn: Bytes,
-    unwrap: impl FnOnce(&Bytes) -> Option<GuardedOutcome>,
-) -> Result<Attempt, EarlyAnswer> {
+/// Sends the txn around a write.
+async fn send_wrapped(upstream: &QuotaCaller<'_, impl Handler>, write: WrappedWrite) -> Result<Attempt, EarlyAnswer> {
     let sending = async {
         upstream.check_before_nesting().await?;
-        upstream.call(TXN, txn).await
+        guarded_response::read(upstream.call(TXN, write.txn.clone()).await?, &write).await
     };
     match sending.boxed().await {
-        Ok(message) => unwrap(&message).map(Attempt::Decided).ok_or_else(|| Err(invalid_response())),
+        Ok(outcome) => Ok(Attempt::Decided(outcome)),
         Err(ReadFailure::Status(status)) if !may_be_due_to_the_guard(&status) => Err(Ok(status_response(status))),
         Err(ReadFailure::Call(failure)) => Err(Err(failure)),
         Err(ReadFailure::Status(_) | ReadFailure::Uncountable) => Ok(Attempt::GuardRefused),

@@ -60,7 +60,8 @@ impl<S: Handler> QuotaLayer<S> {
         let mut demands: Vec<BudgetDemand<'a>> = Vec::new();
         let Some(summary) = &admitted.summary else { return demands };
         for quota in &admitted.policy.policy.quotas {
-            for (key, _) in summary.puts_by_key() {
+            // A put with `ignore_value` fails unless its key exists.
+            for (key, _) in summary.puts_by_key().filter(|(_, put)| !put.keeps_value) {
                 // A gateway that may no longer ask the cluster may not read the guards either.
                 if !key.starts_with(&quota.prefix) || self.admission.0.upstream_quotas.held_last(quota) {
                     continue;

@@ -167,7 +167,10 @@ impl TxnStore {
         let mut keys = self.0.lock();
         let next = keys.revision + 1;
         match path {
-            PUT => grpc::reply_message(&keys.put(&PutRequest::decode(message).unwrap(), next)),
+            PUT => match PutRequest::decode(message).unwrap() {
+                put if put.ignore_value && !keys.keys.contains_key(&put.key) => grpc::refuse(Error::KeyNotFound.into()),
+                put => grpc::reply_message(&keys.put(&put, next)),
+            },
             DELETE => grpc::reply_message(&keys.delete(&DeleteRangeRequest::decode(message).unwrap())),
             TXN => match TxnRequest::decode(message).unwrap() {
                 txn if keys.ops_max.is_some_and(|max| txn.success.len() > max) => {
@@ -412,6 +415,33 @@ async fn a_guarded_txn_may_delete_its_own_guard() {
     let txn = TxnRequest { success: ops.map(|op| RequestOp { request: Some(op) }).into(), ..Default::default() };
     assert_eq!(call(&gateway.api(), request(TXN, txn.encode_to_vec())).await.status().0, 0);
     assert_eq!((put(&gateway, "/q/c").await.status().0, store.0.lock().counted()), (8, 2));
+}
+
+/// A client that watches from the revision of its list would otherwise miss its own write.
+#[tokio::test(start_paused = true)]
+async fn a_list_in_a_guarded_txn_has_the_revision_before_the_writes_that_follow_it() {
+    let store = TxnStore::default();
+    let gateway = gateway(&store, objects(2, ""));
+    assert_eq!(put(&gateway, "/q/a").await.status().0, 0);
+    let before = store.0.lock().revision;
+    let all = RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() };
+    let ops = [request_op::Request::RequestRange(all), request_op::Request::RequestPut(put_of("/q/b"))];
+    let txn = TxnRequest { success: ops.map(|op| RequestOp { request: Some(op) }).into(), ..Default::default() };
+    let answer = call(&gateway.api(), request(TXN, txn.encode_to_vec())).await;
+    let answer = TxnResponse::decode(answer.messages[0].clone()).unwrap();
+    let Some(response_op::Response::ResponseRange(list)) = &answer.responses[0].response else { panic!("{answer:?}") };
+    assert_eq!([list.header, answer.header].map(|header| header.unwrap().revision), [before, before + 1]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_put_that_keeps_its_value_is_not_counted() {
+    let store = TxnStore::default();
+    let gateway = gateway(&store, objects(1, ""));
+    assert_eq!(put(&gateway, "/q/a").await.status().0, 0);
+    let touch = |key: &'static str| PutRequest { key: key.into(), ignore_value: true, ..Default::default() };
+    assert_eq!(call(&gateway.api(), request(PUT, touch("/q/a").encode_to_vec())).await.status().0, 0);
+    let missing = call(&gateway.api(), request(PUT, touch("/q/b").encode_to_vec())).await;
+    assert_eq!(missing.status().1, Error::KeyNotFound.message());
 }
 
 /// A txn that puts these keys.
