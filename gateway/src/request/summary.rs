@@ -126,7 +126,7 @@ impl RequestSummary {
         })
     }
 
-    /// Returns true if a put or a delete of a write covers this key.
+    /// Returns true if a put or a delete may cover this key. A read of only this key counts too.
     pub(crate) fn may_write(&self, key: &[u8]) -> bool {
         let is_read = |index: usize| self.txn_ranges.binary_search_by_key(&index, |(at, _)| *at).is_ok();
         self.keys.iter().enumerate().any(|(index, keys)| keys.contains(key) && !is_read(index))

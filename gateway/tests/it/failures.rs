@@ -45,6 +45,7 @@ async fn b41_a_mutation_whose_stream_breaks_is_never_sent_again() {
         FakeAction::ResetAfter("half", Reason::INTERNAL_ERROR),
         FakeAction::Drop,
         FakeAction::NoTrailers("no end"),
+        FakeAction::Http(200),
     ];
     for act in breaks {
         let setup = Setup::new(3).await;

@@ -374,7 +374,9 @@ impl FakeMember {
             }
             FakeAction::Status(code, text) => reply(&mut respond, None, code, text),
             FakeAction::StatusAfterHead(code, text) => {
-                let mut stream = respond.send_response(head_of(200), false).unwrap();
+                let mut head = head_of(200);
+                head.headers_mut().insert("trailer", "Grpc-Status".parse().unwrap());
+                let mut stream = respond.send_response(head, false).unwrap();
                 time::sleep(Duration::from_millis(1)).await;
                 let _ = stream.send_trailers(grpc_status(code, text));
             }

@@ -215,6 +215,19 @@ async fn a_call_that_a_learner_refuses_waits_for_a_voter() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_stream_that_a_member_with_tls_does_not_serve_goes_to_another_member() {
+    for action in [FakeAction::StatusAfterHead(9, "etcdserver: rpc not supported for learner"), FakeAction::Http(200)] {
+        let setup = Setup::new(2).await;
+        for _ in 0..2 {
+            setup.fakes[0].then(action.clone());
+            setup.fakes[1].then(FakeAction::Echo);
+            echoed_watch(&setup.gateway.api()).await;
+        }
+        assert!(!setup.fakes[0].received().is_empty(), "{action:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_login_goes_to_a_member_that_can_sign_tokens() {
     for signing in [Some(0), Some(1), Some(2), None] {
         let setup = Setup::new(3).await;

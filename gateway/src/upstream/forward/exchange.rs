@@ -11,12 +11,12 @@ use std::{
 use bytes::Bytes;
 use forebay_edge::{Body, BoxError, Response, grpc};
 use forebay_http2::{
-    Error, Reason,
+    Error, IncomingBody, Reason,
     client::{self, UploadSender},
 };
 use forebay_proto::methods::{Effect, Method, Rpc, Scope, Shape};
 use futures::{FutureExt as _, future::BoxFuture};
-use http::request;
+use http::{HeaderMap, header::TRAILER, request};
 use http_body::Frame;
 use tokio::time::{self, Instant};
 use tonic::{Code, Status};
@@ -129,7 +129,7 @@ pub(crate) async fn exchange(
         polled
     })
     .await;
-    let response = match answered {
+    let response = match answered.and_then(reject_empty) {
         Ok(response) => response,
         Err(end) => {
             match end {
@@ -152,24 +152,24 @@ pub(crate) async fn exchange(
     }
     let (mut head, download) = response.into_parts();
     head.version = http::Version::default();
+    let announces_trailers = head.headers.remove(TRAILER).is_some();
     // With TLS, etcd sends an error as a head and then trailers. They are joined, because the retries below and the
     // seats look for an error in the head.
-    if method.shape == Shape::Unary
-        && head.status == http::StatusCode::OK
-        && pump.pieces.is_none()
-        && let Some(trailers) = poll_fn(|cx| download.poll_lone_trailers(cx)).await
-    {
-        head.headers.extend(trailers);
+    if head.status == http::StatusCode::OK {
+        let lone_trailers = poll_fn(|cx| download.poll_lone_trailers(cx));
+        let trailers = match method.shape {
+            Shape::Unary if pump.pieces.is_none() => lone_trailers.await,
+            // Other servers may send the head of a stream long before its first message.
+            _ if announces_trailers => time::timeout(TRAILERS_WAIT_MAX, lone_trailers).boxed().await.ok().flatten(),
+            _ => None,
+        };
+        if let Some(trailers) = trailers {
+            head.headers.extend(trailers);
+        }
     }
     let code = grpc::code(&head.headers);
-    if code == Some(Code::Unknown) && method.rpc.is_one_proposal() && response::is_overload(&head.headers) {
-        return Err((ExchangeError::Overloaded(Response::from_parts(head, Body::empty()).into()), upload));
-    }
-    if code.is_some_and(|code| code != Code::Ok) && response::is_unsupported_by_member(&head.headers) {
-        return Err((ExchangeError::Unsupported(Response::from_parts(head, Body::empty()).into()), upload));
-    }
-    if code.is_some() && is_call_of_holder(method.rpc) && response::is_invalid_token(&head.headers) {
-        return Err((ExchangeError::UnknownToken(Response::from_parts(head, Body::empty()).into()), upload));
+    if let Some(refusal) = code.and_then(|code| classify_refusal(method.rpc, code, &head.headers)) {
+        return Err((refusal(Response::from_parts(head, Body::empty()).into()), upload));
     }
     if code.is_none() && head.status != http::StatusCode::OK {
         return Err((classify_http(head.status), upload));
@@ -195,6 +195,30 @@ pub(crate) async fn exchange(
         }
     };
     Ok(Response::from_parts(head, body).into())
+}
+
+/// How long the head of a stream is held back for trailers that etcd has sent right after it.
+const TRAILERS_WAIT_MAX: Duration = Duration::from_millis(200);
+
+/// Treats a response without any status as a broken stream. An etcd with TLS ends its calls that way when it stops, and
+/// clients would not retry them.
+fn reject_empty(response: http::Response<IncomingBody>) -> Result<http::Response<IncomingBody>, ExchangeError> {
+    let is_empty = response.status() == http::StatusCode::OK && http_body::Body::is_end_stream(response.body());
+    if is_empty && grpc::code(response.headers()).is_none() {
+        return Err(ExchangeError::Lost("the upstream sent an empty response without a status".into()));
+    }
+    Ok(response)
+}
+
+/// Returns the error for a status if another member may do better.
+fn classify_refusal(rpc: Rpc, code: Code, status: &HeaderMap) -> Option<fn(Box<Response>) -> ExchangeError> {
+    match code {
+        Code::Ok => None,
+        Code::Unknown if rpc.is_one_proposal() && response::is_overload(status) => Some(ExchangeError::Overloaded),
+        _ if response::is_unsupported_by_member(status) => Some(ExchangeError::Unsupported),
+        _ if is_call_of_holder(rpc) && response::is_invalid_token(status) => Some(ExchangeError::UnknownToken),
+        _ => None,
+    }
 }
 
 /// Returns true for the calls of a client that holds a lock or leads an election.
