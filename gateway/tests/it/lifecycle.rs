@@ -218,8 +218,8 @@ async fn a_call_that_a_learner_refuses_waits_for_a_voter() {
 async fn a_stream_that_a_member_with_tls_does_not_serve_goes_to_another_member() {
     for action in [FakeAction::StatusAfterHead(9, "etcdserver: rpc not supported for learner"), FakeAction::Http(200)] {
         let setup = Setup::new(2).await;
+        (0..10).for_each(|_| _ = setup.fakes[0].then(action.clone()));
         for _ in 0..2 {
-            setup.fakes[0].then(action.clone());
             setup.fakes[1].then(FakeAction::Echo);
             echoed_watch(&setup.gateway.api()).await;
         }
