@@ -49,10 +49,14 @@ impl Cluster {
     /// Makes a learner a voter once it is ready.
     pub async fn promote(&self, by: usize, id: u64) -> anyhow::Result<()> {
         let began = Instant::now();
-        while let Err(status) = self.members[by].cluster().member_promote(MemberPromoteRequest { id }).await {
-            ensure!(began.elapsed() < LIMIT, "the learner is not promoted: {status}");
+        let members = loop {
+            match self.members[by].cluster().member_promote(MemberPromoteRequest { id }).await {
+                Ok(response) => break response.into_inner().members,
+                Err(status) => ensure!(began.elapsed() < LIMIT, "the learner is not promoted: {status}"),
+            }
             tokio::time::sleep(Duration::from_millis(100)).await;
-        }
+        };
+        ensure!(members.iter().any(|member| member.id == id && !member.is_learner), "no voter {id:x} in {members:?}");
         Ok(())
     }
 

@@ -28,6 +28,7 @@ tests! {
     Light a_cluster_moves_from_etcd_to_forebay_and_back_member_by_member;
     Light members_and_an_etcd_start_a_cluster_through_a_discovery_service;
     Light a_member_that_lags_far_behind_gets_a_snapshot;
+    Light a_follower_lists_a_learner_that_it_has_promoted_as_a_voter;
     Light a_learner_is_promoted_and_a_removed_member_ends_by_itself;
     Light etcd_3_6_joins_after_a_downgrade;
     Light clients_of_each_release_avoid_a_learner_among_their_endpoints;
@@ -138,6 +139,19 @@ async fn a_member_that_lags_far_behind_gets_a_snapshot() -> anyhow::Result<()> {
         }
         cluster.restart_as(follower, TargetKind::Server).await?;
         cluster.agree().await?;
+    }
+    Ok(())
+}
+
+/// `promote` checks the list in the response. A follower often applies the change only after the leader has answered.
+async fn a_follower_lists_a_learner_that_it_has_promoted_as_a_voter() -> anyhow::Result<()> {
+    require(&[TargetKind::Server])?;
+    let mut cluster = Cluster::start(&[TargetKind::Server; 2], &[]).await?;
+    for _ in 0..3 {
+        let leader = cluster.leader().await?;
+        let learner = cluster.join(leader, TargetKind::Server, true).await?;
+        cluster.promote(usize::from(leader == 0), cluster.members[learner].id().await?).await?;
+        cluster.wait_until_serving().await?;
     }
     Ok(())
 }

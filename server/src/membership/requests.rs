@@ -133,7 +133,11 @@ impl Member {
             }
         };
         match answer.status {
-            StatusCode::OK => Ok(()),
+            StatusCode::OK => {
+                // The response lists the members as this one knows them. The promotion stands even if the wait fails.
+                let _ = self.linearize(deadline).await;
+                Ok(())
+            }
             StatusCode::NOT_FOUND => Err(Error::MemberNotFound.into()),
             _ if answer.text().contains("in sync with leader") => Err(Error::LearnerNotReady.into()),
             _ => Err(Error::MemberNotLearner.into()),
