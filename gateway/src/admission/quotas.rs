@@ -88,6 +88,7 @@ impl<S> QuotaLayer<S> {
             inner: &self.inner,
             gateway_client: self.admission.0.gateway_client.get().map(|own| &**own),
             headers: call.request.headers().clone(),
+            extensions: call.request.extensions().clone(),
             admitted: Arc::clone(admitted),
             deadline: call.deadline,
             upstream: &self.upstream,

@@ -126,7 +126,8 @@ impl RequestSummary {
         })
     }
 
-    /// Returns true if a put or a delete may cover this key. A read of only this key counts too.
+    /// Returns true if a put or a delete may cover this key. A read of only this key counts too, because
+    /// `txn_ranges` lacks single keys.
     pub(crate) fn may_write(&self, key: &[u8]) -> bool {
         let is_read = |index: usize| self.txn_ranges.binary_search_by_key(&index, |(at, _)| *at).is_ok();
         self.keys.iter().enumerate().any(|(index, keys)| keys.contains(key) && !is_read(index))

@@ -198,6 +198,17 @@ async fn no_write_goes_to_a_frozen_member_that_answered_last_before_the_others_p
 }
 
 #[tokio::test(start_paused = true)]
+async fn no_write_goes_to_a_member_without_a_leader_that_answers_first_after_a_pause() {
+    let setup = Setup::new(3).await;
+    sleep(Duration::from_secs(1)).await;
+    setup.fakes.iter().for_each(|fake| fake.set_check_delay(SILENCE_MAX));
+    setup.fakes[0].set_status(|status| status.leader = 0);
+    setup.fakes[0].set_check_delay(SILENCE_MAX - Duration::from_millis(50));
+    assert_eq!(call(&setup.gateway.api(), request(PUT, "x")).await.status().0, 0);
+    assert!(setup.fakes[0].received().is_empty());
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_read_at_a_frozen_member_is_hedged() {
     let setup = Setup::new(2).await;
     for _ in 0..2 {

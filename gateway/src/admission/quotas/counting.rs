@@ -11,7 +11,7 @@ use forebay_proto::{
     methods::{Method, RANGE, TXN},
 };
 use futures::{FutureExt as _, future::try_join_all};
-use http::HeaderMap;
+use http::{Extensions, HeaderMap};
 use prost::Message;
 use tokio::time::{self, Instant};
 use tonic::Code;
@@ -62,15 +62,22 @@ pub(super) struct QuotaCaller<'a, S> {
     /// Counts for a client that may write some keys of a budget, but may not read all of them.
     pub(super) gateway_client: Option<&'a GatewayClient>,
     pub(super) headers: HeaderMap,
+    /// Those of the client's request. They name its connection, which is closed if it leaves responses unread.
+    pub(super) extensions: Extensions,
     pub(super) admitted: Arc<AdmittedRequest>,
     pub(super) deadline: Option<Instant>,
     pub(super) upstream: &'a Upstream,
 }
 
 impl<S: Handler> QuotaCaller<'_, S> {
-    /// Sends a framed message.
-    pub(super) async fn call(&self, path: &str, frame: Bytes) -> Result<Box<Response>, CallFailure> {
+    /// Sends a framed txn whose response goes to the client.
+    pub(super) async fn write(&self, txn: Bytes) -> Result<Box<Response>, CallFailure> {
+        self.call(TXN, txn, self.extensions.clone()).await
+    }
+
+    async fn call(&self, path: &str, frame: Bytes, extensions: Extensions) -> Result<Box<Response>, CallFailure> {
         let mut request = http::Request::new(Body::full(frame));
+        *request.extensions_mut() = extensions;
         *request.method_mut() = http::Method::POST;
         *request.uri_mut() = path.parse().expect("a method's path is a URI");
         *request.headers_mut() = self.headers.clone();
@@ -79,7 +86,7 @@ impl<S: Handler> QuotaCaller<'_, S> {
     }
 
     async fn read_as_client<M: Message + Default>(&self, path: &str, request: &impl Message) -> Result<M, ReadFailure> {
-        let response = self.call(path, grpc::encode(request)).await?;
+        let response = self.call(path, grpc::encode(request), Extensions::new()).await?;
         let (message, _) = response::unary_of_any_length(response).await?.map_err(ReadFailure::Status)?;
         Ok(M::decode(message).map_err(|_| invalid_response())?)
     }

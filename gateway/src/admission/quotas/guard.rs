@@ -187,9 +187,9 @@ pub(super) fn wrap(
     }
     let (op, guards) = (op_of(method), guards.encode_to_vec());
     let own = as_success(op, message);
-    // The client's operation comes first, because ranges after any write report the next revision. But if it deletes
-    // a guard, a later put with `ignore_value` crashes etcd.
-    let is_spared = |guard: &Bytes| summary.is_some_and(|summary| !summary.may_write(guard));
+    // The client's operation comes first, so that its ranges report the revision before the guard's put. If it may
+    // delete a guard, it comes last, because a put with `ignore_value` of a deleted key crashes etcd.
+    let is_spared = |guard: &Bytes| op == PUT_OP || summary.is_some_and(|summary| !summary.may_write(guard));
     let parts =
         if updates.iter().all(|update| is_spared(&update.budget.guard)) { [own, guards] } else { [guards, own] };
     WrappedWrite { txn: grpc::framed(&parts.concat()), op, depth: 1 }
@@ -253,8 +253,7 @@ mod tests {
         let budget = ObjectBudget::new("small", b"/q/", 10);
         let message = put.encode_to_vec().into();
         let updates = [GuardUpdate::new(&budget, GuardedCount { mod_revision: 41, ..Default::default() }, 1, 1)];
-        let frame =
-            wrap(Method::find("/etcdserverpb.KV/Put"), &message, Some(&RequestSummary::default()), &updates).txn;
+        let frame = wrap(Method::find("/etcdserverpb.KV/Put"), &message, None, &updates).txn;
         let txn = TxnRequest::decode(frame.slice(PREFIX..)).unwrap();
         let guard = PutRequest {
             key: "forebay/quota/small:/q/".into(),

@@ -44,8 +44,9 @@ pub(super) async fn read(response: Box<Response>, write: &WrappedWrite) -> Resul
     Ok(GuardedOutcome::Conflict(failed_txn(message, write.depth).ok_or_else(invalid_response)?))
 }
 
-/// Finds the client's response in the beginning of a message, inside `depth` txns that have succeeded. Returns its
-/// header field and the position of its other fields. The header is the outermost one, because others are incomplete.
+/// Finds the client's response in the beginning of a message: the first of kind `op`, inside `depth` txns that have
+/// succeeded. Returns its header field and the position of its other fields. The header is the outermost one, because
+/// the others are incomplete.
 fn find(message: &[u8], op: u32, depth: usize) -> Option<(Vec<u8>, Range<usize>)> {
     let (mut rest, mut header, mut len) = (message, None, 0);
     for _ in 0..depth {

@@ -9,10 +9,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use forebay_edge::Response;
 use forebay_policies::quota::Resource;
-use forebay_proto::{
-    Error,
-    methods::{Method, TXN},
-};
+use forebay_proto::{Error, methods::Method};
 use futures::{FutureExt as _, future::join_all};
 use http::HeaderMap;
 use tokio::{
@@ -237,7 +234,7 @@ pub(super) async fn send_as_update(
 async fn send_wrapped(upstream: &QuotaCaller<'_, impl Handler>, write: WrappedWrite) -> Result<Attempt, EarlyAnswer> {
     let sending = async {
         upstream.check_before_nesting().await?;
-        guarded_response::read(upstream.call(TXN, write.txn.clone()).await?, &write).await
+        guarded_response::read(upstream.write(write.txn.clone()).await?, &write).await
     };
     match sending.boxed().await {
         Ok(outcome) => Ok(Attempt::Decided(outcome)),

@@ -101,6 +101,7 @@ impl<S: Handler> QuotaLayer<S> {
                 inner: &*inner,
                 gateway_client,
                 headers,
+                extensions: http::Extensions::new(),
                 admitted,
                 deadline: Some(until),
                 upstream: &upstream,

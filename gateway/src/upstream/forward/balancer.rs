@@ -9,7 +9,10 @@ use std::{
 };
 
 use forebay_proto::methods::{Method, Priority, Scope};
-use futures::{FutureExt as _, StreamExt as _, future, stream::FuturesOrdered};
+use futures::{
+    FutureExt as _, StreamExt as _, future,
+    stream::{FuturesOrdered, FuturesUnordered},
+};
 use tokio::time::{self, Instant};
 
 use crate::upstream::{
@@ -22,6 +25,9 @@ use crate::upstream::{
     },
     pool::{Pool, PoolState},
 };
+
+/// How long all members must have been silent before a call is sent to one of them regardless.
+const ALL_SILENT_MAX: Duration = Duration::from_millis(800);
 
 /// The endpoints to which a call was already sent, as a bit set of their indexes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -36,6 +42,11 @@ impl TriedEndpoints {
         self.0 & (1 << endpoint.index) != 0
     }
 
+    /// Returns true if the call may still be sent to this endpoint, and it takes calls.
+    fn allows(self, endpoint: &Endpoint) -> bool {
+        !self.has(endpoint) && endpoint.rank() < EndpointRank::Ourselves && endpoint.is_connected()
+    }
+
     pub(super) fn has_all(self, endpoints: &[Arc<Endpoint>]) -> bool {
         endpoints.iter().all(|endpoint| self.has(endpoint))
     }
@@ -43,8 +54,9 @@ impl TriedEndpoints {
     /// Adds all endpoints but the one that answered last. If all members seem silent, the gateway or its network has
     /// probably paused, and that must not send calls to a member which has been gone for long.
     fn with_all_but_the_last_heard(mut self, endpoints: &[Arc<Endpoint>]) -> TriedEndpoints {
-        let left = endpoints.iter().filter(|endpoint| !self.has(endpoint) && endpoint.is_connected());
-        if let Some(best) = left.min_by_key(|endpoint| (endpoint.rank(), endpoint.liveness.since_response())) {
+        let left = endpoints.iter().filter(|endpoint| self.allows(endpoint));
+        let order = |it: &&Arc<Endpoint>| (it.rank(), it.liveness.is_impaired(), it.liveness.since_response());
+        if let Some(best) = left.min_by_key(order) {
             endpoints.iter().filter(|other| other.index != best.index).for_each(|other| self.add(other));
         }
         self
@@ -63,20 +75,19 @@ pub(super) enum NoConnection {
 /// The chosen member's report, its endpoint, and the endpoints that the call should avoid.
 type BestMember<'a> = (LeaderReport, &'a Arc<Endpoint>, TriedEndpoints);
 
-/// How long after all members have fallen silent calls wait for the first one to answer. Only that shows which of them
-/// have paused, and which is gone.
-const ALL_SILENT_MAX: Duration = Duration::from_millis(800);
-
-/// Waits until a member outside `tried` answers its leader check, if they all fell silent a moment ago.
-async fn has_silence_ended(endpoints: &[Arc<Endpoint>], tried: TriedEndpoints) -> bool {
-    let left = || endpoints.iter().filter(|endpoint| !tried.has(endpoint) && endpoint.is_connected());
-    let mut reports: Vec<_> = left().map(|endpoint| endpoint.liveness.reports()).collect();
+/// Waits until a member outside `tried` confirms its leader, if they all fell silent a moment ago. Only that shows
+/// which of them have paused, and which is gone.
+async fn wait_out_silence(endpoints: &[Arc<Endpoint>], tried: TriedEndpoints) {
+    let left = || endpoints.iter().filter(|endpoint| tried.allows(endpoint));
+    let confirmations = left().map(|endpoint| {
+        let mut reports = endpoint.liveness.reports();
+        async move { reports.changed().await.is_ok() && endpoint.present_rank() == EndpointRank::Good }
+    });
+    let confirmations: FuturesUnordered<_> = confirmations.collect();
     let silent_for = left().map(|endpoint| endpoint.liveness.silent_for()).min().unwrap_or_default();
-    if silent_for.is_zero() {
-        return false;
+    if !silent_for.is_zero() && silent_for < ALL_SILENT_MAX {
+        let _ = time::timeout(ALL_SILENT_MAX - silent_for, confirmations.any(future::ready)).await;
     }
-    let answered = future::select_all(reports.iter_mut().map(|report| report.changed().boxed()));
-    time::timeout(ALL_SILENT_MAX.saturating_sub(silent_for), answered).await.is_ok()
 }
 
 impl Pool {
@@ -108,14 +119,12 @@ impl PoolState {
         if self.candidate(&endpoints, scope, start_index, tried).is_none_or(is_usable) {
             return tried;
         }
-        let best_member = || self.best_member(&endpoints, scope, start_index, tried).boxed();
-        let mut best = best_member().await;
-        if best.is_none() && scope == Scope::Cluster && has_silence_ended(&endpoints, tried).boxed().await {
-            best = best_member().await;
-        }
-        match best {
+        match self.best_member(&endpoints, scope, start_index, tried).boxed().await {
             Some((_, _, unusable)) => unusable,
-            None if scope == Scope::Cluster => tried.with_all_but_the_last_heard(&endpoints),
+            None if scope == Scope::Cluster => {
+                wait_out_silence(&endpoints, tried).boxed().await;
+                tried.with_all_but_the_last_heard(&endpoints)
+            }
             None => tried,
         }
     }
@@ -195,9 +204,7 @@ impl PoolState {
         };
         let count = endpoints.len();
         let in_order = (0..count).map(|offset| &endpoints[(start + offset) % count]);
-        let mut usable = in_order.filter(|endpoint| {
-            !tried.has(endpoint) && endpoint.rank() < EndpointRank::Ourselves && endpoint.is_connected()
-        });
+        let mut usable = in_order.filter(|endpoint| tried.allows(endpoint));
         match scope {
             // Takes the best rank. Among equals, `min_by_key` returns the first one from `start_index` on.
             Scope::Cluster => usable.min_by_key(|endpoint| endpoint.present_rank()),
