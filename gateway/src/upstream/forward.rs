@@ -9,6 +9,7 @@
 //!
 //! - `request_guard` refuses requests that would crash an etcd member, and removes an `empty_range_end`.
 //! - `token_check` refuses tokens for which a restored etcd would wait.
+//! - `read_barrier` lets members catch up before a snapshot, and after a login or a change of users or members.
 //! - `hedging` sends a slow read to a second member.
 //! - `removal` moves calls and the leadership away from a member before it is removed.
 //! - `direct_call` sends a call to one particular member.
@@ -20,6 +21,7 @@ pub(super) mod direct_call;
 mod empty_range_end;
 pub(super) mod exchange;
 pub(super) mod hedging;
+mod read_barrier;
 pub(super) mod receive_window;
 pub(super) mod removal;
 mod request_guard;
@@ -31,7 +33,7 @@ pub(super) mod upload;
 
 use std::{sync::Arc, time::Duration};
 
-use forebay_edge::Response;
+use forebay_edge::{Response, grpc};
 use forebay_proto::methods::{Effect, Method, Rpc, Scope, Shape};
 use futures::FutureExt as _;
 use tokio::time::Instant;
@@ -148,7 +150,10 @@ impl Pool {
                 }
             } else {
                 let ConnectionSlot { connection, permit } = slot;
-                let _pending = is_write.then(|| pool.write_silence.begin_write());
+                if read_barrier::reads_local_state(method.rpc) {
+                    pool.catch_up(&connection, call.deadline).boxed().await;
+                }
+                let pending = is_write.then(|| pool.write_silence.begin_write());
                 if is_write && stall_check::record_write(&connection.endpoint) {
                     stall_check::begin(&connection.endpoint, &pool.endpoints.load());
                 }
@@ -159,6 +164,10 @@ impl Pool {
                             connection.endpoint.liveness.write_silence.end();
                         }
                         connection.served();
+                        if read_barrier::changes_local_state(method) && grpc::code(response.headers()).is_none() {
+                            drop(pending);
+                            pool.catch_up_others(&connection.endpoint, call.deadline).boxed().await;
+                        }
                         return Ok(response);
                     }
                     Err((end, rest)) => {
@@ -233,13 +242,13 @@ impl Pool {
     }
 
     /// Returns whether the call may be sent to more than one member. Behind a load balancer, that holds only for the
-    /// gateway's own calls and for lists of leases.
+    /// gateway's own calls.
     fn may_hedge(&self, method: &Method, is_own: impl FnOnce() -> bool) -> bool {
         let is_harmless =
             method.effect == Effect::Read && method.shape == Shape::Unary && method.scope == Scope::Cluster;
         is_harmless
             && match &self.0.endpoints.load()[..] {
-                [only] => only.hidden_members.are_several() && (method.rpc == Rpc::LeaseLeases || is_own()),
+                [only] => only.hidden_members.are_several() && is_own(),
                 endpoints => endpoints.len() > 1,
             }
     }

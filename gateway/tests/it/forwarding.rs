@@ -124,6 +124,11 @@ async fn calls_are_balanced_over_healthy_endpoints() {
     assert_eq!(setup.fakes.iter().map(|fake| fake.received().len()).collect::<Vec<_>>(), [8, 2, 2]);
 }
 
+/// Counts the calls of the Maintenance service, without the reads that let a member catch up before them.
+fn maintenance_calls(member: &FakeMember) -> usize {
+    member.received().iter().filter(|call| call.path.starts_with("/etcdserverpb.Maintenance/")).count()
+}
+
 #[tokio::test(start_paused = true)]
 async fn b43_member_specific_calls_stay_with_one_member_until_it_fails() {
     let setup = Setup::new(2).await;
@@ -134,15 +139,15 @@ async fn b43_member_specific_calls_stay_with_one_member_until_it_fails() {
     };
     ask().await;
     ask().await;
-    assert_eq!(setup.fakes[0].received().len(), 4);
+    assert_eq!(maintenance_calls(&setup.fakes[0]), 4);
     setup.fakes[0].set_up(false);
     sleep(Duration::from_millis(10)).await;
     ask().await;
-    assert_eq!(setup.fakes[1].received().len(), 2);
+    assert_eq!(maintenance_calls(&setup.fakes[1]), 2);
     setup.fakes[0].set_up(true);
     setup.all_connected().await;
     ask().await;
-    assert_eq!(setup.fakes[1].received().len(), 4, "what clients compare keeps coming from one member");
+    assert_eq!(maintenance_calls(&setup.fakes[1]), 4, "what clients compare keeps coming from one member");
 }
 
 #[tokio::test(start_paused = true)]
@@ -157,7 +162,7 @@ async fn a_snapshot_comes_from_a_member_without_a_leader_only_if_none_has_one() 
         }
     };
     save_after_loss_of_leader(0).await;
-    assert_eq!((setup.fakes[0].received().len(), setup.fakes[1].received().len()), (0, 4));
+    assert_eq!((setup.fakes[0].received().len(), maintenance_calls(&setup.fakes[1])), (0, 4));
     save_after_loss_of_leader(1).await;
 }
 

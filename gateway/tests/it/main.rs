@@ -17,6 +17,7 @@ mod load_balancers;
 mod local_member;
 mod logins;
 mod mirror;
+mod read_barriers;
 mod real;
 mod restarts;
 mod streams;

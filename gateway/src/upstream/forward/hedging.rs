@@ -1,7 +1,7 @@
 //! Sends a read to a second member as well, if the first one is of no use or takes too long.
 //!
 //! Behind a load balancer, the gateway cannot choose the member. It sends its own reads to the same endpoint again,
-//! because all reads of the mirror depend on them. A list of leases comes here only to let its member catch up.
+//! because all reads of the mirror depend on them.
 
 use std::{sync::Arc, time::Duration};
 
@@ -23,8 +23,8 @@ use tokio::{time, time::Instant};
 use super::{
     balancer::TriedEndpoints,
     exchange::{ExchangeError, exchange},
+    read_barrier,
     upload::Upload,
-    wait_deadline,
 };
 use crate::upstream::{
     connections::connection::ConnectionSlot,
@@ -145,11 +145,8 @@ impl PoolState {
         ConnectionSlot { connection, permit }: ConnectionSlot,
     ) -> HedgedReadResult {
         let endpoint = &connection.endpoint;
-        if read.method.rpc == Rpc::LeaseLeases {
-            // A member lists the leases that it has applied, and its revision does not show that it lacks a grant or a
-            // revocation. A linearizable read makes it catch up. Without a quorum, it lists what it has.
-            let until = wait_deadline(Instant::now(), endpoint.round_trip.extend(stall_check::READ_MAX), read.deadline);
-            let _ = time::timeout_at(until, stall_check::read_on(&connection).boxed()).await;
+        if read_barrier::reads_local_state(read.method.rpc) {
+            self.catch_up(&connection, read.deadline).boxed().await;
         }
         let broken = |end| (end, Arc::clone(endpoint));
         let mut upload = Upload::new(read.method, Body::full(read.message.clone()), self.message_bytes_max);

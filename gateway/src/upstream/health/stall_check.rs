@@ -54,7 +54,7 @@ async fn other_reads(endpoint: &Endpoint, all: &[Arc<Endpoint>]) -> bool {
 }
 
 /// Like [`read_on`], on any connection of the endpoint.
-async fn read(endpoint: &Arc<Endpoint>) -> Option<bool> {
+pub(crate) async fn read(endpoint: &Arc<Endpoint>) -> Option<bool> {
     match endpoint.connections.pick().filter(|_| endpoint.rank() < EndpointRank::Ourselves) {
         Some(slot) => read_on(&slot.connection).await,
         None => Some(false),
