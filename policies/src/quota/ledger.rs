@@ -14,7 +14,10 @@
 //! Only the request that makes such room may use it. Other requests can use free room only after the request was
 //! carried out.
 
-use std::{collections::BTreeMap, ops::ControlFlow};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::ControlFlow,
+};
 
 use super::{BudgetId, Objects, QuotaExceeded, Resource, Writes, prefix_index::PrefixIndex};
 use crate::{Quota, policy::HardLimits, prefix};
@@ -292,12 +295,16 @@ impl Ledger {
     }
 
     /// The `most` budgets that are closest to their limits, in the order of [`Ledger::budgets`]. Clients choose their
-    /// prefixes, so there may be very many.
+    /// prefixes, so there may be very many. The fullest budget of each quota is preferred, so that no quota is hidden.
     pub fn fullest(&self, most: usize) -> Vec<(&BudgetId, &Usage)> {
         let share = |(id, usage): &(&BudgetId, &Usage)| self.quotas()[id.quota].share_used(usage);
         let mut budgets: Vec<_> = self.budgets().collect();
         if budgets.len() > most {
-            budgets.select_nth_unstable_by(most, |a, b| share(b).total_cmp(&share(a)));
+            let by_quota = budgets.chunk_by(|(a, _), (b, _)| a.quota == b.quota);
+            let tops = by_quota.filter_map(|budgets| budgets.iter().max_by(|a, b| share(a).total_cmp(&share(b))));
+            let tops: BTreeSet<&BudgetId> = tops.map(|(id, _)| *id).collect();
+            let rank = |budget: &(&BudgetId, &Usage)| if tops.contains(budget.0) { f64::MAX } else { share(budget) };
+            budgets.select_nth_unstable_by(most, |a, b| rank(b).total_cmp(&rank(a)));
             budgets.truncate(most);
             budgets.sort_unstable_by_key(|(id, _)| *id);
         }

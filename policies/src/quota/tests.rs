@@ -253,6 +253,15 @@ fn the_fullest_budgets_are_listed_in_order() {
 }
 
 #[test]
+fn the_full_budgets_of_one_quota_do_not_hide_another_quota() {
+    let mut ledger = Ledger::new(vec![quota("/e/", Some(3), objects(1)), quota("/f/", None, objects(9))]);
+    for key in ["/e/a/1", "/e/b/1", "/e/c/1", "/f/1"] {
+        ledger.put(key.as_bytes(), None, 10);
+    }
+    assert_eq!(ledger.fullest(2).into_iter().map(|(id, _)| id.quota).collect::<Vec<_>>(), [0, 1]);
+}
+
+#[test]
 fn all_revisions_count_until_they_are_compacted() {
     let hard = HardLimits { uncompacted_bytes: Some(30), ..HardLimits::default() };
     let mut store = Store::new([quota("/e/", None, hard)]);

@@ -179,12 +179,11 @@ impl MirroredUsage {
         let changes = is_same.then(|| mirror.reader().changes(self.revision + 1, view.revision())).flatten();
         match changes {
             Some(changes) => changes.iter().for_each(|change| self.observe(change)),
-            None => self.count(mirror, view, quotas.cloned().collect())?,
+            None => self.count(mirror, view, quotas.cloned().collect(), is_same)?,
         }
         self.revision = view.revision();
-        for (budget, bytes) in self.superseded.compact(mirror.reader().compacted_revision()) {
-            self.ledger.compact(&budget, bytes);
-        }
+        self.superseded
+            .compact(mirror.reader().compacted_revision(), |budget, bytes| self.ledger.compact(budget, bytes));
         while let Some(&Reverse((revision, id))) = self.answered.peek()
             && revision <= self.revision
         {
@@ -208,17 +207,30 @@ impl MirroredUsage {
 
     /// Records the bytes that the upstream frees when it compacts the revision of a change.
     fn supersede(&mut self, version: &Version, before: Option<u64>) {
-        let budgets = self.ledger.budgets_of(version.key()).map(|id| id.prefix);
+        let tombstone = if version.is_tombstone() { version.size() } else { 0 };
+        let (bytes, mut is_limited) = (before.unwrap_or(0) + tombstone, false);
+        let budgets = self.ledger.budgets_of(version.key()).map(|id| {
+            is_limited |= self.ledger.quotas()[id.quota].hard.uncompacted_bytes.is_some();
+            id.prefix
+        });
         // The budgets that contain this budget's prefix are the budgets of the key, so the longest one is enough.
-        if let Some(longest) = budgets.max_by_key(Vec::len) {
-            let tombstone = if version.is_tombstone() { version.size() } else { 0 };
-            self.superseded.add(version.mod_revision(), &longest, before.unwrap_or(0) + tombstone);
+        match budgets.max_by_key(Vec::len) {
+            Some(longest) if is_limited => self.superseded.add(version.mod_revision(), longest, bytes),
+            // No limit needs the history, so it takes no memory.
+            Some(_) => self.ledger.compact(version.key(), bytes),
+            None => {}
         }
     }
 
-    /// Counts everything anew. Versions that were superseded before the mirror's window began are unknown and not
-    /// counted.
-    fn count(&mut self, mirror: &FilledMirror, view: &View, quotas: Vec<Quota>) -> Result<(), Error> {
+    /// Counts everything anew. Versions that were superseded before the mirror's window began are unknown, unless the
+    /// count before has seen them and `is_continued` is set.
+    fn count(
+        &mut self,
+        mirror: &FilledMirror,
+        view: &View,
+        quotas: Vec<Quota>,
+        is_continued: bool,
+    ) -> Result<(), Error> {
         let bytes = quotas.iter().cloned().map(|mut quota| {
             // The upstream counts objects.
             (quota.hard.objects, quota.hard.object_bytes) = (None, None);
@@ -244,9 +256,13 @@ impl MirroredUsage {
         // writes stop counting after a fixed time.
         let until = Instant::now() + UNANSWERED_MAX;
         self.unanswered.extend(std::mem::take(&mut self.answered).into_iter().map(|Reverse((_, id))| (until, id)));
-        let past = mirror.reader().changes(mirror.reader().floor() + 1, view.revision()).unwrap_or_default();
-        (self.quotas, self.ledger) = (quotas, ledger);
-        (self.mirror, self.superseded) = (mirror.id(), SupersededBytes::default());
+        if !is_continued {
+            (self.superseded, self.revision) = Default::default();
+        }
+        self.superseded.budgets().for_each(|(budget, bytes)| ledger.keep(budget, bytes));
+        let first = mirror.reader().floor().max(self.revision) + 1;
+        let past = mirror.reader().changes(first, view.revision()).unwrap_or_default();
+        (self.quotas, self.ledger, self.mirror) = (quotas, ledger, mirror.id());
         for Change { version, prev } in &past {
             let tombstone = Some(version).filter(|version| version.is_tombstone());
             prev.iter().chain(tombstone).for_each(|version| self.ledger.keep(version.key(), version.size()));

@@ -31,6 +31,8 @@ use crate::{
 
 /// The time between two checks if the writes under way have left enough room.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(10);
+/// How much later a check comes at most, because the mirror catches up with a near member first.
+const CATCH_UP_MAX: Duration = Duration::from_millis(100);
 
 /// An admitted write. It counts until the mirror has seen its outcome.
 pub(super) struct PendingWrite {
@@ -98,7 +100,8 @@ impl<S> QuotaLayer<S> {
         {
             self.byte_quota_exceeded(&active_policy, &exceeded)?;
         }
-        let until = decision_deadline(Mode::Enforce, Instant::now(), deadline, self.upstream.round_trip());
+        let round_trip = self.upstream.round_trip();
+        let until = decision_deadline(Mode::Enforce, Instant::now(), deadline, round_trip);
         let mut is_fresh = false;
         loop {
             // Uses the policy that is active now. If writes used different policies, the ledger would have to be
@@ -113,19 +116,25 @@ impl<S> QuotaLayer<S> {
             }
             let Some((quota, (mirror_view, mirror))) = counted else { return Ok(None) };
             let verdict = shared.byte_counts.enforced.lock().admit(&mirror, quotas, &writes);
+            let catch_up = |until| time::timeout_at(until, mirror_view.catch_up(&mirror, headers, admitted.key()));
             match verdict {
                 Ok(id) => return Ok(Some(PendingWrite { admission: self.admission.clone(), id, revision: None })),
                 // Deletes that the mirror has not seen yet may have made room, so the mirror catches up first.
                 Err(QuotaDenial::Refused(_)) if !is_fresh => {
-                    is_fresh = time::timeout_at(until, mirror_view.catch_up(&mirror, headers, admitted.key()))
-                        .await
-                        .unwrap_or(false);
+                    is_fresh = catch_up(until).await.unwrap_or(false);
                     if !is_fresh {
                         return Err(undecided(quota, "the mirror, which counts its bytes, is behind"));
                     }
                 }
                 Err(QuotaDenial::Refused(exceeded)) => self.byte_quota_exceeded(&active_policy, &exceeded)?,
-                Err(QuotaDenial::Wait) if Instant::now() < until => time::sleep(RECHECK_INTERVAL).await,
+                Err(QuotaDenial::Wait) if Instant::now() < until => {
+                    time::sleep(RECHECK_INTERVAL).await;
+                    // A txn that wrote nothing counts until the mirror reaches its revision. A mirror of prefixes
+                    // learns of revisions outside them only by asking.
+                    if !mirror.reader().ranges().is_all() {
+                        let _ = catch_up(until.min(Instant::now() + CATCH_UP_MAX + 2 * round_trip)).await;
+                    }
+                }
                 Err(QuotaDenial::Wait) => {
                     return Err(undecided(quota, "writes that are on their way may use it up"));
                 }

@@ -3,73 +3,69 @@
 
 use std::collections::{HashMap, VecDeque};
 
-/// Spans that are tracked at most. Beyond this number, each two neighbours are merged, and new spans are twice as long.
-const SPANS_MAX: usize = 50;
+/// A span ends once it has this fraction of its budget's bytes. So a compaction misses no more than that, and the
+/// number of spans grows with the logarithm of the bytes.
+const SPAN_DIVISOR: u64 = 32;
 
 /// The bytes of superseded versions that the upstream has not compacted yet, by budget.
 #[derive(Debug, Default)]
 pub(super) struct SupersededBytes {
-    spans: VecDeque<RevisionSpan>,
-    /// A new span has 2 to this power of revisions. Their bytes count until all of them are compacted.
-    span_bits: u32,
-    compacted: i64,
-    /// True if the next change may be added to the last span. A compaction ends that span, so that the next compaction
-    /// can free it.
-    is_open: bool,
+    budgets: HashMap<Vec<u8>, BudgetHistory>,
+    /// No span ends before this revision, so a compaction of an earlier one needs no search.
+    first_end: i64,
 }
 
+#[derive(Debug, Default)]
+struct BudgetHistory {
+    spans: VecDeque<RevisionSpan>,
+    /// The sum of the spans.
+    bytes: u64,
+}
+
+/// The revisions after the span before, up to `last`. Their bytes count until all of them are compacted.
 #[derive(Debug)]
 struct RevisionSpan {
-    first: i64,
     last: i64,
-    bytes: HashMap<Vec<u8>, u64>,
+    bytes: u64,
 }
 
 impl SupersededBytes {
     /// Records the bytes that a change has superseded. `revision` must not be lower than the previous one.
-    pub(super) fn add(&mut self, revision: i64, budget: &[u8], bytes: u64) {
+    pub(super) fn add(&mut self, revision: i64, budget: Vec<u8>, bytes: u64) {
         if bytes == 0 {
             return;
         }
-        if !self.is_open || self.spans.back().is_none_or(|span| (revision - span.first) >> self.span_bits > 0) {
-            if self.spans.len() >= SPANS_MAX {
-                self.halve();
+        self.first_end = self.first_end.min(revision);
+        let history = self.budgets.entry(budget).or_default();
+        history.bytes += bytes;
+        match history.spans.back_mut() {
+            Some(span) if span.last == revision || span.bytes < history.bytes / SPAN_DIVISOR => {
+                (span.last, span.bytes) = (revision, span.bytes + bytes);
             }
-            self.spans.push_back(RevisionSpan { first: revision, last: revision, bytes: HashMap::new() });
-            self.is_open = true;
-        }
-        let span = self.spans.back_mut().expect("there is at least one span");
-        span.last = revision;
-        match span.bytes.get_mut(budget) {
-            Some(sum) => *sum += bytes,
-            None => _ = span.bytes.insert(budget.to_vec(), bytes),
+            _ => history.spans.push_back(RevisionSpan { last: revision, bytes }),
         }
     }
 
-    /// Removes and returns the bytes that the upstream freed by compacting this revision.
-    pub(super) fn compact(&mut self, revision: i64) -> impl Iterator<Item = (Vec<u8>, u64)> {
-        if revision > self.compacted {
-            (self.compacted, self.is_open) = (revision, false);
+    /// Removes the bytes that the upstream freed by compacting this revision, and passes those of each budget to `free`.
+    pub(super) fn compact(&mut self, revision: i64, mut free: impl FnMut(&[u8], u64)) {
+        if revision < self.first_end {
+            return;
         }
-        let gone = self.spans.partition_point(|span| span.last <= revision);
-        if gone > 0 && self.spans.len() < SPANS_MAX / 4 {
-            self.span_bits = self.span_bits.saturating_sub(1);
-        }
-        self.spans.drain(..gone).flat_map(|span| span.bytes)
+        self.first_end = revision + 1;
+        self.budgets.retain(|budget, history| {
+            let gone = history.spans.partition_point(|span| span.last <= revision);
+            if gone > 0 {
+                let freed = history.spans.drain(..gone).map(|span| span.bytes).sum();
+                history.bytes -= freed;
+                free(budget, freed);
+            }
+            !history.spans.is_empty()
+        });
     }
 
-    fn halve(&mut self) {
-        self.span_bits = (self.span_bits + 1).min(40);
-        let mut spans = std::mem::take(&mut self.spans).into_iter();
-        while let Some(mut span) = spans.next() {
-            if let Some(next) = spans.next() {
-                span.last = next.last;
-                for (budget, bytes) in next.bytes {
-                    *span.bytes.entry(budget).or_default() += bytes;
-                }
-            }
-            self.spans.push_back(span);
-        }
+    /// Returns each budget with its bytes.
+    pub(super) fn budgets(&self) -> impl Iterator<Item = (&[u8], u64)> {
+        self.budgets.iter().map(|(budget, history)| (&budget[..], history.bytes))
     }
 }
 
@@ -77,29 +73,48 @@ impl SupersededBytes {
 mod tests {
     use super::*;
 
-    fn sum(gone: impl Iterator<Item = (Vec<u8>, u64)>) -> u64 {
-        gone.map(|(_, bytes)| bytes).sum()
+    const BUDGET: &[u8] = b"/a/";
+
+    fn freed(superseded: &mut SupersededBytes, revision: i64) -> u64 {
+        let mut sum = 0;
+        superseded.compact(revision, |budget, bytes| sum += if budget == BUDGET { bytes } else { 0 });
+        sum
     }
 
     #[test]
     fn a_compaction_frees_only_compacted_revisions() {
-        let mut superseded = SupersededBytes::default();
+        let (mut superseded, mut start) = (SupersededBytes::default(), 0);
         for revisions in [100, 10_000] {
-            let start = superseded.compacted;
-            (1..=revisions).for_each(|revision| superseded.add(start + revision, b"/a/", 1));
+            (1..=revisions).for_each(|revision| superseded.add(start + revision, BUDGET.into(), 1));
             let (compacted, all) = (revisions.cast_unsigned() * 95 / 100, revisions.cast_unsigned());
-            let freed = sum(superseded.compact(start + compacted.cast_signed()));
-            assert!((compacted - all / 20..=compacted).contains(&freed), "{freed} of {compacted}");
-            assert_eq!(freed + sum(superseded.compact(start + revisions)), all);
+            let first = freed(&mut superseded, start + compacted.cast_signed());
+            assert!((compacted - all / 20..=compacted).contains(&first), "{first} of {compacted}");
+            start += revisions;
+            assert_eq!(first + freed(&mut superseded, start), all);
         }
     }
 
     #[test]
-    fn memory_is_bounded_without_compactions() {
+    fn a_compaction_frees_most_of_a_short_burst_after_a_long_history() {
         let mut superseded = SupersededBytes::default();
-        let revisions = 3 * SPANS_MAX as i64;
-        (1..=revisions).for_each(|n| superseded.add(n * 1000, b"/a/", 1));
-        assert!(superseded.spans.len() <= SPANS_MAX);
-        assert_eq!(sum(superseded.compact(revisions * 1000)), revisions as u64);
+        (1..=20_000).for_each(|revision| superseded.add(revision, b"/other/".into(), 1 << 20));
+        (20_001..=20_100).for_each(|revision| superseded.add(revision, BUDGET.into(), 1));
+        assert!((85..=90).contains(&freed(&mut superseded, 20_090)));
+    }
+
+    #[test]
+    fn a_change_that_arrives_after_its_compaction_is_freed() {
+        let mut superseded = SupersededBytes::default();
+        assert_eq!(freed(&mut superseded, 10), 0);
+        superseded.add(9, BUDGET.into(), 7);
+        assert_eq!((freed(&mut superseded, 10), superseded.budgets().count()), (7, 0));
+    }
+
+    #[test]
+    fn memory_grows_slowly_without_compactions() {
+        let mut superseded = SupersededBytes::default();
+        (1..=1_000_000).for_each(|revision| superseded.add(revision, BUDGET.into(), 1));
+        assert!(superseded.budgets[BUDGET].spans.len() <= 400);
+        assert_eq!(freed(&mut superseded, 1_000_000), 1_000_000);
     }
 }

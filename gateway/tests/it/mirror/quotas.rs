@@ -165,6 +165,37 @@ async fn a_compaction_makes_room_for_revisions() {
     .expect("the gateway hears of the compaction");
 }
 
+#[tokio::test(start_paused = true)]
+async fn old_revisions_still_count_after_a_burst_that_overruns_the_window() {
+    let mirror = MirrorConfig { max_bytes: 1 << 20, ..MirrorConfig::default() };
+    let setup = Setup::configured(FakeEtcd::new(), with_quota("uncompactedBytes: 100", "Enforce", Some(mirror))).await;
+    for _ in 0..5 {
+        assert_eq!(setup.put_object("/q/a", 20).await.0, 0);
+    }
+    assert_eq!(setup.put_object("/q/a", 20).await.0, 8);
+    (0..400).for_each(|_| _ = setup.etcd.put("other", &"x".repeat(10_000)));
+    setup.get("other").await;
+    assert_eq!(setup.metric("forebay_mirror_rebuilds_total", ""), 0.0);
+    assert!(setup.put_object("/q/a", 20).await.1.contains("100 of 100 uncompactedBytes"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_failed_txn_soon_leaves_its_room_behind_a_mirror_of_one_prefix() {
+    let mirror = MirrorConfig { prefixes: vec!["/q/".into()], is_confined: true, ..MirrorConfig::default() };
+    let setup = Setup::configured(FakeEtcd::new(), with_quota("bytes: 100", "Enforce", Some(mirror))).await;
+    setup.etcd.put("other", "v");
+    let put = pb::PutRequest { key: "/q/a".into(), value: vec![0; 80].into(), ..Default::default() };
+    let version = Some(pb::compare::TargetUnion::Version(7));
+    let txn = pb::TxnRequest {
+        compare: vec![pb::Compare { key: "/q/a".into(), target_union: version, ..Default::default() }],
+        success: vec![pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put)) }],
+        failure: Vec::new(),
+    };
+    assert_eq!(setup.call("KV/Txn", txn.encode_to_vec(), None).await.status().0, 0);
+    let put = timeout(Duration::from_millis(200), setup.put_object("/q/b", 80)).await;
+    assert_eq!(put.expect("it does not wait for the mirror's next heartbeat").0, 0);
+}
+
 #[tokio::test]
 async fn bytes_are_recounted_after_a_rollback() {
     let setup = limited(FakeEtcd::new(), "bytes: 100").await;
