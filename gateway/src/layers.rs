@@ -8,6 +8,7 @@ mod health;
 mod lease_keep_alive;
 mod loop_guard;
 mod member_list;
+mod read_barrier;
 
 pub(crate) use call_metrics::MetricsLayer;
 pub(crate) use deadline::DeadlineLayer;
@@ -17,3 +18,4 @@ pub(crate) use health::HealthLayer;
 pub(crate) use lease_keep_alive::LeaseKeepAliveLayer;
 pub(crate) use loop_guard::LoopGuardLayer;
 pub(crate) use member_list::MemberListLayer;
+pub(crate) use read_barrier::{ReadBarrierLayer, changes_local_state};

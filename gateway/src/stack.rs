@@ -12,7 +12,7 @@ use crate::{
     config::Config,
     layers::{
         DeadlineLayer, DrainLayer, DrainSwitch, ErrorMappingLayer, HealthLayer, LeaseKeepAliveLayer, LoopGuardLayer,
-        MemberListLayer, MetricsLayer,
+        MemberListLayer, MetricsLayer, ReadBarrierLayer, changes_local_state,
     },
     metrics::Metrics,
     mirror::{ActiveMirror, MirrorLayer},
@@ -64,6 +64,8 @@ pub(crate) fn build(
         .layer(layer_fn(|inner| LoopGuardLayer::new(inner, config.id, is_remote_upstream)))
         // Ends a call at its deadline, so that `ErrorMappingLayer` can choose the status of an interrupted write.
         .layer(layer_fn(DeadlineLayer::new))
+        // Holds back the response to a login, or to a change of auth or members, until all members have applied it.
+        .layer(layer_fn(|inner| only_if(changes_local_state, ReadBarrierLayer::new(inner, upstream.clone()))))
         // Finds out who asks for what, applies limits, and settles the cost when the response has passed.
         .layer(layer_fn(|inner| AdmitLayer::new(inner, admission.clone(), upstream.clone(), config.max_message_bytes)))
         // Keeps each prefix within its quota.

@@ -49,7 +49,11 @@ pub(crate) fn token_field(metadata: &HeaderMap) -> Option<(HeaderName, &HeaderVa
 
 /// Returns the raft index at the end of a call's simple token. A JWT has none: its two dots make the rest no number.
 pub(crate) fn simple_token_index(metadata: &HeaderMap) -> Option<u64> {
-    let token = token_field(metadata)?.1.as_bytes();
+    index_in_token(token_field(metadata)?.1.as_bytes())
+}
+
+/// Returns the raft index in a simple token; `None` for a JWT.
+pub(crate) fn index_in_token(token: &[u8]) -> Option<u64> {
     let dot_at = token.iter().position(|byte| *byte == b'.')?;
     str::from_utf8(&token[dot_at + 1..]).ok()?.parse().ok()
 }

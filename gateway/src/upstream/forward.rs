@@ -9,7 +9,7 @@
 //!
 //! - `request_guard` refuses requests that would crash an etcd member, and removes an `empty_range_end`.
 //! - `token_check` refuses tokens for which a restored etcd would wait.
-//! - `read_barrier` lets members catch up before a snapshot, and after a login or a change of users or members.
+//! - `catch_up` lets a member apply all earlier writes before a snapshot, a hash or a list of leases.
 //! - `hedging` sends a slow read to a second member.
 //! - `removal` moves calls and the leadership away from a member before it is removed.
 //! - `direct_call` sends a call to one particular member.
@@ -17,11 +17,11 @@
 //! - `unread_responses` gives up responses that no client reads.
 
 mod balancer;
+pub(super) mod catch_up;
 pub(super) mod direct_call;
 mod empty_range_end;
 pub(super) mod exchange;
 pub(super) mod hedging;
-mod read_barrier;
 pub(super) mod receive_window;
 pub(super) mod removal;
 mod request_guard;
@@ -33,7 +33,7 @@ pub(super) mod upload;
 
 use std::{sync::Arc, time::Duration};
 
-use forebay_edge::{Response, grpc};
+use forebay_edge::Response;
 use forebay_proto::methods::{Effect, Method, Rpc, Scope, Shape};
 use futures::FutureExt as _;
 use tokio::time::Instant;
@@ -150,10 +150,18 @@ impl Pool {
                 }
             } else {
                 let ConnectionSlot { connection, permit } = slot;
-                if read_barrier::reads_local_state(method.rpc) {
-                    pool.catch_up(&connection, call.deadline).boxed().await;
+                if catch_up::reads_local_state(method.rpc) && !pool.catch_up(&connection, call.deadline).boxed().await {
+                    let mut lagging = tried;
+                    lagging.add(&connection.endpoint);
+                    if method.scope == Scope::Cluster
+                        && pool.has_good_member(method.scope, start_index, lagging).boxed().await
+                    {
+                        tried = lagging;
+                        unsuitable.add(&connection.endpoint);
+                        continue;
+                    }
                 }
-                let pending = is_write.then(|| pool.write_silence.begin_write());
+                let _pending = is_write.then(|| pool.write_silence.begin_write());
                 if is_write && stall_check::record_write(&connection.endpoint) {
                     stall_check::begin(&connection.endpoint, &pool.endpoints.load());
                 }
@@ -164,10 +172,6 @@ impl Pool {
                             connection.endpoint.liveness.write_silence.end();
                         }
                         connection.served();
-                        if read_barrier::changes_local_state(method) && grpc::code(response.headers()).is_none() {
-                            drop(pending);
-                            pool.catch_up_others(&connection.endpoint, call.deadline).boxed().await;
-                        }
                         return Ok(response);
                     }
                     Err((end, rest)) => {

@@ -15,6 +15,7 @@ use forebay_policies::{
 };
 use forebay_proto::{Error, KeyRange};
 use parking_lot::Mutex;
+use smallvec::SmallVec;
 use tokio::time::Instant;
 
 use super::{budget::BudgetUsage, superseded::SupersededBytes};
@@ -44,6 +45,7 @@ pub(super) struct MirroredUsage {
     /// The mirror that was counted. `revision` is the last revision that is included.
     mirror: FilledMirrorId,
     revision: i64,
+    needs_recount: bool,
     ledger: Ledger,
     superseded: SupersededBytes,
     /// Writes with a response: the revision at which the mirror shows the write, and the write's ID.
@@ -143,7 +145,7 @@ impl MirroredUsage {
                 // The mirror's window has moved on in the meantime, so everything is counted anew.
                 Err(_) => {
                     self.ledger.done(id);
-                    self.mirror = FilledMirrorId::default();
+                    self.needs_recount = true;
                 }
             }
         }
@@ -176,7 +178,9 @@ impl MirroredUsage {
         let ranges = mirror.reader().ranges();
         let quotas = quotas.filter(|quota| ranges.is_all() || ranges.covers(&prefix::range(&quota.prefix)));
         let is_same = mirror.is(&self.mirror) && self.quotas.iter().eq(quotas.clone());
-        let changes = is_same.then(|| mirror.reader().changes(self.revision + 1, view.revision())).flatten();
+        let changes = (is_same && !self.needs_recount)
+            .then(|| mirror.reader().changes(self.revision + 1, view.revision()))
+            .flatten();
         match changes {
             Some(changes) => changes.iter().for_each(|change| self.observe(change)),
             None => self.count(mirror, view, quotas.cloned().collect(), is_same)?,
@@ -208,13 +212,11 @@ impl MirroredUsage {
     /// Records the bytes that the upstream frees when it compacts the revision of a change.
     fn supersede(&mut self, version: &Version, before: Option<u64>) {
         let tombstone = if version.is_tombstone() { version.size() } else { 0 };
-        let (bytes, mut is_limited) = (before.unwrap_or(0) + tombstone, false);
-        let budgets = self.ledger.budgets_of(version.key()).map(|id| {
-            is_limited |= self.ledger.quotas()[id.quota].hard.uncompacted_bytes.is_some();
-            id.prefix
-        });
+        let bytes = before.unwrap_or(0) + tombstone;
+        let budgets: SmallVec<BudgetId, 2> = self.ledger.budgets_of(version.key()).collect();
+        let is_limited = budgets.iter().any(|id| self.ledger.quotas()[id.quota].hard.uncompacted_bytes.is_some());
         // The budgets that contain this budget's prefix are the budgets of the key, so the longest one is enough.
-        match budgets.max_by_key(Vec::len) {
+        match budgets.into_iter().map(|id| id.prefix).max_by_key(Vec::len) {
             Some(longest) if is_limited => self.superseded.add(version.mod_revision(), longest, bytes),
             // No limit needs the history, so it takes no memory.
             Some(_) => self.ledger.compact(version.key(), bytes),
@@ -257,12 +259,12 @@ impl MirroredUsage {
         let until = Instant::now() + UNANSWERED_MAX;
         self.unanswered.extend(std::mem::take(&mut self.answered).into_iter().map(|Reverse((_, id))| (until, id)));
         if !is_continued {
-            (self.superseded, self.revision) = Default::default();
+            self.superseded = SupersededBytes::default();
         }
         self.superseded.budgets().for_each(|(budget, bytes)| ledger.keep(budget, bytes));
-        let first = mirror.reader().floor().max(self.revision) + 1;
+        let first = mirror.reader().floor().max(if is_continued { self.revision } else { 0 }) + 1;
         let past = mirror.reader().changes(first, view.revision()).unwrap_or_default();
-        (self.quotas, self.ledger, self.mirror) = (quotas, ledger, mirror.id());
+        (self.quotas, self.ledger, self.mirror, self.needs_recount) = (quotas, ledger, mirror.id(), false);
         for Change { version, prev } in &past {
             let tombstone = Some(version).filter(|version| version.is_tombstone());
             prev.iter().chain(tombstone).for_each(|version| self.ledger.keep(version.key(), version.size()));

@@ -12,7 +12,7 @@ const SPAN_DIVISOR: u64 = 32;
 pub(super) struct SupersededBytes {
     budgets: HashMap<Vec<u8>, BudgetHistory>,
     /// No span ends before this revision, so a compaction of an earlier one needs no search.
-    first_end: i64,
+    search_from: i64,
 }
 
 #[derive(Debug, Default)]
@@ -35,7 +35,7 @@ impl SupersededBytes {
         if bytes == 0 {
             return;
         }
-        self.first_end = self.first_end.min(revision);
+        self.search_from = self.search_from.min(revision);
         let history = self.budgets.entry(budget).or_default();
         history.bytes += bytes;
         match history.spans.back_mut() {
@@ -48,10 +48,10 @@ impl SupersededBytes {
 
     /// Removes the bytes that the upstream freed by compacting this revision, and passes those of each budget to `free`.
     pub(super) fn compact(&mut self, revision: i64, mut free: impl FnMut(&[u8], u64)) {
-        if revision < self.first_end {
+        if revision < self.search_from {
             return;
         }
-        self.first_end = revision + 1;
+        self.search_from = revision + 1;
         self.budgets.retain(|budget, history| {
             let gone = history.spans.partition_point(|span| span.last <= revision);
             if gone > 0 {

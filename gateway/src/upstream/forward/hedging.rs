@@ -22,8 +22,8 @@ use tokio::{time, time::Instant};
 
 use super::{
     balancer::TriedEndpoints,
+    catch_up,
     exchange::{ExchangeError, exchange},
-    read_barrier,
     upload::Upload,
 };
 use crate::upstream::{
@@ -145,7 +145,7 @@ impl PoolState {
         ConnectionSlot { connection, permit }: ConnectionSlot,
     ) -> HedgedReadResult {
         let endpoint = &connection.endpoint;
-        if read_barrier::reads_local_state(read.method.rpc) {
+        if catch_up::reads_local_state(read.method.rpc) {
             self.catch_up(&connection, read.deadline).boxed().await;
         }
         let broken = |end| (end, Arc::clone(endpoint));
