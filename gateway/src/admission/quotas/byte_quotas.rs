@@ -31,7 +31,7 @@ use crate::{
 
 /// The time between two checks if the writes under way have left enough room.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(10);
-/// How much later a check comes at most, because the mirror catches up with a near member first.
+/// How long the mirror may take to catch up with a near member between two of these checks.
 const CATCH_UP_MAX: Duration = Duration::from_millis(100);
 
 /// An admitted write. It counts until the mirror has seen its outcome.

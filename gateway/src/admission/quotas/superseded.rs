@@ -46,7 +46,7 @@ impl SupersededBytes {
         }
     }
 
-    /// Removes the bytes that the upstream freed by compacting this revision, and passes those of each budget to `free`.
+    /// Removes the bytes that the upstream freed by compacting this revision. `free` gets those of each budget.
     pub(super) fn compact(&mut self, revision: i64, mut free: impl FnMut(&[u8], u64)) {
         if revision < self.search_from {
             return;
