@@ -18,4 +18,4 @@ pub(crate) use health::HealthLayer;
 pub(crate) use lease_keep_alive::LeaseKeepAliveLayer;
 pub(crate) use loop_guard::LoopGuardLayer;
 pub(crate) use member_list::MemberListLayer;
-pub(crate) use read_barrier::{ReadBarrierLayer, changes_local_state};
+pub(crate) use read_barrier::ReadBarrierLayer;

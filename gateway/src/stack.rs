@@ -12,7 +12,7 @@ use crate::{
     config::Config,
     layers::{
         DeadlineLayer, DrainLayer, DrainSwitch, ErrorMappingLayer, HealthLayer, LeaseKeepAliveLayer, LoopGuardLayer,
-        MemberListLayer, MetricsLayer, ReadBarrierLayer, changes_local_state,
+        MemberListLayer, MetricsLayer, ReadBarrierLayer,
     },
     metrics::Metrics,
     mirror::{ActiveMirror, MirrorLayer},
@@ -41,6 +41,7 @@ pub(crate) fn build(
     let (has_mirror, lists_in_pages) = (mirror.is_some(), config.admission.lists_in_pages);
 
     let is = |rpc: Rpc| move |call: &Call| call.method.rpc == rpc;
+    let changes_local_state = |call: &Call| call.method.rpc.changes_local_state();
     let may_be_mirrored = move |call: &Call| {
         has_mirror
             && matches!(

@@ -298,6 +298,21 @@ impl Rpc {
         matches!(self, Rpc::Put | Rpc::DeleteRange | Rpc::Txn | Rpc::LeaseGrant | Rpc::LeaseRevoke)
     }
 
+    /// Returns true if the call returns whatever its member has applied, and the response has no revision that tells
+    /// how old that is.
+    pub fn reads_local_state(self) -> bool {
+        matches!(self, Rpc::LeaseLeases | Rpc::Snapshot | Rpc::Hash | Rpc::HashKV)
+    }
+
+    /// Returns true if the call changes something by which members decide later calls without asking the leader.
+    pub fn changes_local_state(self) -> bool {
+        match self {
+            Rpc::MemberAdd | Rpc::MemberRemove | Rpc::MemberUpdate | Rpc::MemberPromote => true,
+            Rpc::Authenticate | Rpc::Compact => true,
+            _ => self.method().rights == RequiredRights::Apply && self.method().effect == Effect::Mutation,
+        }
+    }
+
     /// Returns true for a mutation that does no harm if it runs twice. A login only leaves an unused token behind.
     pub fn is_harmless_mutation(self) -> bool {
         self == Rpc::Authenticate

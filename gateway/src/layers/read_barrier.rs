@@ -4,10 +4,7 @@
 //! layer is above admission, so a call that waits here holds neither a seat nor one of its address's logins.
 
 use forebay_edge::Response;
-use forebay_proto::{
-    etcdserverpb::AuthenticateResponse,
-    methods::{Effect, RequiredRights, Rpc},
-};
+use forebay_proto::{etcdserverpb::AuthenticateResponse, methods::Rpc};
 use futures::FutureExt as _;
 use prost::Message as _;
 
@@ -30,15 +27,6 @@ impl<S> ReadBarrierLayer<S> {
     }
 }
 
-/// Returns true for the calls that this layer is for.
-pub(crate) fn changes_local_state(call: &Call) -> bool {
-    match call.method.rpc {
-        Rpc::MemberAdd | Rpc::MemberRemove | Rpc::MemberUpdate | Rpc::MemberPromote => true,
-        Rpc::Authenticate | Rpc::Compact => true,
-        _ => call.method.rights == RequiredRights::Apply && call.method.effect == Effect::Mutation,
-    }
-}
-
 impl<S: Handler> SkippableLayer for ReadBarrierLayer<S> {
     type Inner = S;
 
@@ -51,7 +39,10 @@ impl<S: Handler> Handler for ReadBarrierLayer<S> {
     async fn handle(&self, call: Box<Call>) -> Result<Box<Response>, CallFailure> {
         let (rpc, deadline) = (call.method.rpc, call.deadline);
         let response = self.inner.handle(call).boxed().await?;
-        let Upstream::Remote(pool) = &self.upstream else { return Ok(response) };
+        let pool = match &self.upstream {
+            Upstream::Remote(pool) if pool.endpoint_count() > 1 => pool,
+            _ => return Ok(response),
+        };
         let confirming = response::rewrite_unary(response, async |message| {
             // Members need no state to check a JWT.
             let is_simple_token = |login: AuthenticateResponse| index_in_token(login.token.as_bytes()).is_some();

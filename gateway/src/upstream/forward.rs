@@ -150,7 +150,7 @@ impl Pool {
                 }
             } else {
                 let ConnectionSlot { connection, permit } = slot;
-                if catch_up::reads_local_state(method.rpc) && !pool.catch_up(&connection, call.deadline).boxed().await {
+                if method.rpc.reads_local_state() && !pool.catch_up(&connection, call.deadline).boxed().await {
                     let mut lagging = tried;
                     lagging.add(&connection.endpoint);
                     if method.scope == Scope::Cluster
@@ -246,11 +246,12 @@ impl Pool {
     }
 
     /// Returns whether the call may be sent to more than one member. Behind a load balancer, that holds only for the
-    /// gateway's own calls.
+    /// gateway's own calls. A call that needs `catch_up` leaves a slow member there.
     fn may_hedge(&self, method: &Method, is_own: impl FnOnce() -> bool) -> bool {
         let is_harmless =
             method.effect == Effect::Read && method.shape == Shape::Unary && method.scope == Scope::Cluster;
         is_harmless
+            && !method.rpc.reads_local_state()
             && match &self.0.endpoints.load()[..] {
                 [only] => only.hidden_members.are_several() && is_own(),
                 endpoints => endpoints.len() > 1,

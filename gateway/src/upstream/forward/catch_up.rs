@@ -9,7 +9,6 @@ use std::sync::{
     atomic::{AtomicU64, Ordering},
 };
 
-use forebay_proto::methods::Rpc;
 use futures::future::join_all;
 use tokio::{
     sync::Mutex,
@@ -33,11 +32,6 @@ pub(crate) struct SharedReads {
     ended: Mutex<u64>,
 }
 
-/// Returns true if the call returns whatever its member has applied.
-pub(super) fn reads_local_state(rpc: Rpc) -> bool {
-    matches!(rpc, Rpc::LeaseLeases | Rpc::Snapshot | Rpc::Hash | Rpc::HashKV)
-}
-
 impl PoolState {
     /// Lets a member catch up before it gets a call, if earlier calls may have gone to another member. Returns false if
     /// it may still lag.
@@ -53,7 +47,7 @@ impl Pool {
     /// Lets the members that take calls catch up. One that is late gets a stall check, so that later calls avoid it.
     pub(crate) async fn catch_up_all(&self, deadline: Option<Instant>) {
         let all = Arc::clone(&self.0.endpoints.load());
-        let preferred = all.iter().filter(|endpoint| all.len() > 1 && endpoint.present_rank() == EndpointRank::Good);
+        let preferred = all.iter().filter(|endpoint| endpoint.present_rank() == EndpointRank::Good);
         let waits = preferred.map(async |endpoint| {
             if time::timeout_at(until(endpoint, deadline), shared_read(endpoint)).await != Ok(true) {
                 stall_check::begin(endpoint, &all);

@@ -22,7 +22,6 @@ use tokio::{time, time::Instant};
 
 use super::{
     balancer::TriedEndpoints,
-    catch_up,
     exchange::{ExchangeError, exchange},
     upload::Upload,
 };
@@ -126,7 +125,7 @@ impl PoolState {
     async fn repeat(&self, read: HedgedRead<'_>, endpoint: &Endpoint) -> Option<Box<Response>> {
         let mut patience = CHECK_INTERVAL;
         time::sleep(endpoint.round_trip.extend(patience)).await;
-        let is_cheap = read.method.rpc != Rpc::LeaseLeases && read.is_no_range_or(|range| range.range_end.is_empty());
+        let is_cheap = read.is_no_range_or(|range| range.range_end.is_empty());
         let _permit = is_cheap.then(|| self.repeated_reads.acquire())?.await;
         loop {
             patience = (patience * 2).min(CHECK_INTERVAL_MAX);
@@ -145,9 +144,6 @@ impl PoolState {
         ConnectionSlot { connection, permit }: ConnectionSlot,
     ) -> HedgedReadResult {
         let endpoint = &connection.endpoint;
-        if catch_up::reads_local_state(read.method.rpc) {
-            self.catch_up(&connection, read.deadline).boxed().await;
-        }
         let broken = |end| (end, Arc::clone(endpoint));
         let mut upload = Upload::new(read.method, Body::full(read.message.clone()), self.message_bytes_max);
         upload.prime().await.map_err(|failure| broken(ExchangeError::Ended(failure)))?;
