@@ -1,7 +1,7 @@
 //! A budget: a prefix, and the number of objects that may exist under it.
 
 use std::{
-    collections::{BTreeMap, HashMap, HashSet},
+    collections::{BTreeMap, HashMap, HashSet, VecDeque},
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
@@ -16,6 +16,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::guard_value::GuardValue;
+use crate::admission::identity::TokenId;
 
 /// The usage of a budget.
 #[derive(Clone, Debug)]
@@ -34,6 +35,13 @@ pub(super) const COUNT_AGE_MAX: Duration = Duration::from_millis(100);
 /// How long a count is kept that the gateway may not renew. The usage stays visible while a client tries to write now
 /// and then.
 const DENIED_MAX: Duration = Duration::from_secs(600);
+
+/// The number of gateways that may send writes without a guard to one budget at the same time.
+pub(super) const GATEWAYS_MAX: u64 = 8;
+
+/// How long a budget remembers that a token may not write its guard, and how many such tokens it remembers.
+const GUARD_DENIED_FOR: Duration = Duration::from_secs(5);
+const GUARD_DENIALS_MAX: usize = 64;
 
 /// The state of one budget.
 pub(super) struct ObjectBudget {
@@ -55,8 +63,10 @@ pub(super) struct ObjectBudget {
     pub(super) shadow_count: Arc<tokio::sync::Mutex<()>>,
     /// The guard's state. A guarded write that must run alone locks it while it is under way.
     pub(super) guard_state: tokio::sync::Mutex<GuardState>,
-    /// Locked for reading by each guarded write that is under way beside others.
+    /// Locked for reading by each write near the limit that is under way beside others.
     pub(super) concurrent_writes: tokio::sync::RwLock<()>,
+    /// The tokens that may write objects, but not the guard, with the time of the denial. The latest is first.
+    guard_denials: Mutex<VecDeque<(Option<TokenId>, Instant)>>,
 }
 
 /// The number of objects at the last count, with those that were sent since then.
@@ -74,9 +84,14 @@ fn just_outdated() -> Option<Instant> {
     Instant::now().checked_sub(COUNT_AGE_MAX)
 }
 
-/// The last known state of the guard, and when the upstream counted the objects; `None` at first.
+/// What the writes near the limit know of their budget.
 #[derive(Debug, Default)]
-pub(super) struct GuardState(Option<(GuardedCount, Instant)>);
+pub(super) struct GuardState {
+    /// The last known state of the guard, and when the upstream counted the objects; `None` at first.
+    count: Option<(GuardedCount, Instant)>,
+    /// The keys that were sent without the guard since that count.
+    unguarded: u64,
+}
 
 /// The state of a budget. The guard is read with the count, or before it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -102,18 +117,31 @@ pub(super) struct CountedBudget {
 impl GuardState {
     /// The state that the upstream has just reported.
     pub(super) fn counted(count: GuardedCount) -> GuardState {
-        GuardState(Some((count, Instant::now())))
+        GuardState { count: Some((count, Instant::now())), unguarded: 0 }
     }
 
     pub(super) fn count(&self) -> GuardedCount {
-        self.0.expect("invariant: a guarded write follows a count").0
+        self.count.expect("invariant: a guarded write follows a count").0
     }
 
     /// Returns true if this number of keys fits, by a fresh count that is later than `outdated`.
     pub(super) fn has_room(&self, keys: usize, limit: u64, outdated: Option<Instant>) -> bool {
-        self.0.is_some_and(|(count, at)| {
+        self.count.is_some_and(|(count, at)| {
             count.objects + keys as u64 <= limit && at.elapsed() < COUNT_AGE_MAX && Some(at) > outdated
         })
+    }
+
+    /// Returns true if this number of keys fits without the guard, even if other gateways send as many at this time.
+    pub(super) fn has_room_without_guard(&self, keys: usize, limit: u64) -> bool {
+        self.has_room(keys, limit.saturating_sub((GATEWAYS_MAX - 1) * (self.unguarded + keys as u64)), None)
+    }
+
+    /// Records keys that are sent without the guard. Returns the highest possible number of objects.
+    pub(super) fn record_unguarded(&mut self, keys: usize) -> u64 {
+        let (count, _) = self.count.as_mut().expect("invariant: room is known only from a count");
+        self.unguarded += keys as u64;
+        count.objects += keys as u64;
+        count.objects
     }
 
     /// Records a guarded write that creates at most this many objects. Returns the highest possible number of objects.
@@ -121,7 +149,7 @@ impl GuardState {
     /// A write that creates one object and keeps the value may be recorded before it is sent: it adds as much to the
     /// version as to the objects, so later comparisons are right even if it fails.
     pub(super) fn record_write(&mut self, value: GuardValue, created: u64) -> u64 {
-        let (count, _) = self.0.as_mut().expect("invariant: a guarded write follows a count");
+        let (count, _) = self.count.as_mut().expect("invariant: a guarded write follows a count");
         *count =
             GuardedCount { version: count.version + 1, value: Some(value), objects: count.objects + created, ..*count };
         count.objects
@@ -159,6 +187,7 @@ impl ObjectBudget {
             shadow_count: Arc::default(),
             guard_state: tokio::sync::Mutex::default(),
             concurrent_writes: tokio::sync::RwLock::default(),
+            guard_denials: Mutex::default(),
         }
     }
 
@@ -175,6 +204,20 @@ impl ObjectBudget {
     /// Returns true if a guarded write is under way, or is being prepared.
     pub(super) fn has_guarded_writes(&self) -> bool {
         self.guard_state.try_lock().is_err() || self.concurrent_writes.try_write().is_err()
+    }
+
+    /// Returns true if the upstream has recently denied the guard to this token.
+    pub(super) fn is_guard_denied(&self, token: Option<TokenId>) -> bool {
+        let denials = self.guard_denials.lock();
+        denials.iter().take_while(|(_, at)| at.elapsed() < GUARD_DENIED_FOR).any(|(denied, _)| *denied == token)
+    }
+
+    /// Records that a write was denied with the guard, and allowed without it.
+    pub(super) fn record_guard_denial(&self, token: Option<TokenId>) {
+        let mut denials = self.guard_denials.lock();
+        denials.retain(|(denied, _)| *denied != token);
+        denials.truncate(GUARD_DENIALS_MAX - 1);
+        denials.push_front((token, Instant::now()));
     }
 
     /// The last count.

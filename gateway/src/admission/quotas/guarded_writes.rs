@@ -3,17 +3,20 @@
 //! Writes that create one object in each budget run at the same time. Any other write waits for those, and then runs
 //! alone. So does a count, which therefore includes all writes of this gateway. If it finds the budget full, the writes
 //! that waited for it are refused together.
+//!
+//! If the upstream refuses the guard, mostly because the client lacks the permission for it, the write goes without.
+//! Other gateways do not notice such writes, so those that run at the same time may use only a part of the room.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
-use forebay_edge::Response;
+use forebay_edge::{Response, grpc};
 use forebay_policies::quota::Resource;
 use forebay_proto::{Error, methods::Method};
 use futures::{FutureExt as _, future::join_all};
 use http::HeaderMap;
 use tokio::{
-    sync::MutexGuard,
+    sync::{MutexGuard, RwLockReadGuard},
     time::{self, Instant},
 };
 
@@ -43,7 +46,7 @@ type LockedBudgets<'a> = Vec<(&'a BudgetDemand<'a>, MutexGuard<'a, GuardState>)>
 enum Attempt {
     Decided(GuardedOutcome),
     /// The upstream did nothing, and may accept the write alone.
-    GuardRefused,
+    GuardRefused(Error),
 }
 
 impl<S: Handler> QuotaLayer<S> {
@@ -58,30 +61,31 @@ impl<S: Handler> QuotaLayer<S> {
         // All writes lock budgets in the same order, so that two writes cannot wait for each other.
         near.sort_by_key(|demand| Arc::as_ptr(&demand.budget).addr());
         let mut locked = self.lock_unless_full(&near, upstream, until).await?;
-        let (mut outdated, mut is_guard_refused) = (None, false);
+        let (token, mut outdated) = (upstream.admitted.token, None);
         for attempt in 0..ATTEMPTS {
+            if near.iter().all(|demand| demand.budget.is_guard_denied(token)) {
+                return self.send_without_guards(locked, upstream, call, until).await;
+            }
             let updates = self.plan_updates(&mut locked, outdated, upstream, until).await?;
-            if attempt < CONCURRENT_ATTEMPTS && !is_guard_refused && updates.iter().all(GuardUpdate::allows_concurrency)
-            {
-                let running = join_all(near.iter().map(|demand| demand.budget.concurrent_writes.read())).await;
+            let refusal = if attempt < CONCURRENT_ATTEMPTS && updates.iter().all(GuardUpdate::allows_concurrency) {
+                let running = join_concurrent_writes(&locked).await;
                 record_write(&mut locked, &updates);
                 drop(locked);
                 let sent_at = Instant::now();
-                match send(upstream, call.method, &updates).await? {
+                let refusal = match send(upstream, call.method, &updates).await? {
                     Attempt::Decided(GuardedOutcome::Written(answer)) => return Ok(answer),
-                    Attempt::Decided(GuardedOutcome::Conflict(_)) => outdated = Some(sent_at),
-                    Attempt::GuardRefused => is_guard_refused = true,
-                }
+                    Attempt::Decided(GuardedOutcome::Conflict(_)) => {
+                        outdated = Some(sent_at);
+                        None
+                    }
+                    Attempt::GuardRefused(error) => Some(error),
+                };
                 drop(running);
                 locked = self.lock_unless_full(&near, upstream, until).await?;
+                refusal
             } else {
                 wait_for_concurrent_writes(&locked, until).await?;
-                let result = if is_guard_refused {
-                    Attempt::GuardRefused
-                } else {
-                    send(upstream, call.method, &updates).await?
-                };
-                match result {
+                match send(upstream, call.method, &updates).await? {
                     Attempt::Decided(GuardedOutcome::Written(answer)) => {
                         record_write(&mut locked, &updates);
                         return Ok(answer);
@@ -91,19 +95,52 @@ impl<S: Handler> QuotaLayer<S> {
                             guard::parse_conflict(response, locked.len()).ok_or_else(|| Err(invalid_response()))?;
                         let states = locked.iter_mut().zip(counts);
                         states.for_each(|((_, state), count)| **state = GuardState::counted(count));
+                        None
                     }
-                    Attempt::GuardRefused => {
-                        // The write is sent without the guard, so another gateway's write may exceed the limit.
-                        locked.iter_mut().for_each(|(_, state)| **state = GuardState::default());
-                        return self.inner.handle(call).boxed().await.map_err(Err);
-                    }
+                    Attempt::GuardRefused(error) => Some(error),
                 }
+            };
+            if let Some(error) = refusal {
+                let response = self.send_without_guards(locked, upstream, call, until).await?;
+                if error == Error::PermissionDenied && grpc::code(response.headers()).is_none() {
+                    near.iter().for_each(|demand| demand.budget.record_guard_denial(token));
+                }
+                return Ok(response);
             }
             if Instant::now() >= until {
                 break;
             }
         }
         Err(contended(near[0]))
+    }
+
+    /// Sends a write as it came. If little room is left, it runs alone and right after a count, so that each gateway
+    /// exceeds the limit by at most one write.
+    async fn send_without_guards(
+        &self,
+        mut locked: LockedBudgets<'_>,
+        upstream: &QuotaCaller<'_, S>,
+        call: Box<Call>,
+        until: Instant,
+    ) -> Result<Box<Response>, EarlyAnswer> {
+        let has_room = |locked: &LockedBudgets<'_>| {
+            locked.iter().all(|(demand, state)| state.has_room_without_guard(demand.keys.len(), demand.budget.limit))
+        };
+        let is_concurrent = has_room(&locked) || {
+            self.recount(&mut locked, upstream, until).await?;
+            has_room(&locked)
+        };
+        let _running = if is_concurrent {
+            let running = join_concurrent_writes(&locked).await;
+            for (demand, mut state) in locked.drain(..) {
+                demand.budget.count(state.record_unguarded(demand.keys.len()));
+            }
+            running
+        } else {
+            locked.iter_mut().for_each(|(_, state)| **state = GuardState::default());
+            Vec::new()
+        };
+        self.inner.handle(call).boxed().await.map_err(Err)
     }
 
     /// Locks the budgets. Refuses the write instead if another write has counted meanwhile, and this one would not have
@@ -190,7 +227,12 @@ async fn lock<'a>(near: &[&'a BudgetDemand<'a>], until: Instant) -> Result<Locke
     Ok(locked)
 }
 
-/// Waits until no other guarded write is under way. None can begin while the states are locked.
+/// Marks a write as under way beside others, until the result is dropped.
+async fn join_concurrent_writes<'a>(locked: &LockedBudgets<'a>) -> Vec<RwLockReadGuard<'a, ()>> {
+    join_all(locked.iter().map(|&(demand, _)| demand.budget.concurrent_writes.read())).await
+}
+
+/// Waits until no other write near the limit is under way. None can begin while the states are locked.
 async fn wait_for_concurrent_writes(locked: &LockedBudgets<'_>, until: Instant) -> Result<(), EarlyAnswer> {
     for (demand, _) in locked {
         drop(time::timeout_at(until, demand.budget.concurrent_writes.write()).await.map_err(|_| contended(demand))?);
@@ -226,7 +268,7 @@ pub(super) async fn send_as_update(
 ) -> Result<Option<Box<Response>>, EarlyAnswer> {
     match send_wrapped(upstream, guard::wrap_update(method, &upstream.admitted.message, keys)).await? {
         Attempt::Decided(GuardedOutcome::Written(answer)) => Ok(Some(answer)),
-        Attempt::Decided(GuardedOutcome::Conflict(_)) | Attempt::GuardRefused => Ok(None),
+        Attempt::Decided(GuardedOutcome::Conflict(_)) | Attempt::GuardRefused(_) => Ok(None),
     }
 }
 
@@ -238,16 +280,18 @@ async fn send_wrapped(upstream: &QuotaCaller<'_, impl Handler>, write: WrappedWr
     };
     match sending.boxed().await {
         Ok(outcome) => Ok(Attempt::Decided(outcome)),
-        Err(ReadFailure::Status(status)) if !may_be_due_to_the_guard(&status) => Err(Ok(status_response(status))),
+        Err(ReadFailure::Status(status)) => {
+            error_due_to_guard(&status).map(Attempt::GuardRefused).ok_or_else(|| Ok(status_response(status)))
+        }
         Err(ReadFailure::Call(failure)) => Err(Err(failure)),
-        Err(ReadFailure::Status(_) | ReadFailure::Uncountable) => Ok(Attempt::GuardRefused),
+        Err(ReadFailure::Uncountable) => Ok(Attempt::GuardRefused(Error::PermissionDenied)),
     }
 }
 
-/// Returns true if the upstream refused a guarded write before it did anything, and may accept the write alone. The
-/// guard makes it larger, may lie in a range that it deletes, and needs permissions of its own.
-fn may_be_due_to_the_guard(status: &HeaderMap) -> bool {
+/// Returns the error if the upstream refused a guarded write before it did anything, and may accept the write alone.
+/// The guard makes it larger, may lie in a range that it deletes, and needs permissions of its own.
+fn error_due_to_guard(status: &HeaderMap) -> Option<Error> {
     let status = response::status(status);
     let errors = [Error::RequestTooLarge, Error::TooManyOps, Error::DuplicateKey, Error::PermissionDenied];
-    errors.iter().any(|error| error.matches(&status))
+    errors.into_iter().find(|error| error.matches(&status))
 }

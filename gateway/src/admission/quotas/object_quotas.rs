@@ -21,7 +21,7 @@ use tokio::time::{self, Instant};
 
 use super::{
     QuotaLayer,
-    budget::ObjectBudget,
+    budget::{GATEWAYS_MAX, ObjectBudget},
     counting::{EarlyAnswer, QuotaCaller, in_time},
     deadline::decision_deadline,
     guard::LATEST,
@@ -34,8 +34,6 @@ use crate::request::{
 
 /// The room that is left to writes with a guard.
 const MARGIN: u64 = 5000;
-/// The number of gateways that may send writes without a guard to one budget at the same time.
-const GATEWAYS_MAX: u64 = 8;
 
 /// The effect of a write on one budget.
 pub(super) struct BudgetDemand<'a> {

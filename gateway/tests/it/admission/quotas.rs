@@ -559,19 +559,51 @@ async fn objects_that_were_created_past_the_gateway_count() {
     assert_eq!(kubernetes(&gateway, "/q/c", 1).await.status().0, 0, "an update of a missing key creates nothing");
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_user_needs_permissions_only_for_its_own_keys() {
-    let store = TxnStore::default();
-    let gateway = gateway(&store, objects(3, ""));
+/// Returns a gateway that can count as its own user.
+async fn running_gateway(store: &TxnStore, policy: Policy) -> Gateway {
+    let gateway = gateway(store, policy);
     let running = gateway.clone();
     tokio::spawn(async move { running.run(None).await });
     time::sleep(Duration::from_secs(1)).await;
-    let put_as_user = async |number| {
-        let mut request = request(PUT, put_of(&format!("/q/{number}")).encode_to_vec());
-        request.headers_mut().insert("token", "alice".parse().unwrap());
-        call(&gateway.api(), request).await.status().0
-    };
-    let mut codes = join_all((0..5).map(put_as_user)).await;
+    gateway
+}
+
+/// Puts a key as a user who may not use the guard, and returns the code.
+async fn put_as_user(gateway: &Gateway, number: usize) -> i32 {
+    let mut request = request(PUT, put_of(&format!("/q/{number}")).encode_to_vec());
+    request.headers_mut().insert("token", "alice".parse().unwrap());
+    call(&gateway.api(), request).await.status().0
+}
+
+#[tokio::test(start_paused = true)]
+async fn creates_without_the_permission_for_the_guard_do_not_wait_for_each_other() {
+    let store = TxnStore::default();
+    let gateway = running_gateway(&store, objects(4000, "")).await;
+    let began = time::Instant::now();
+    assert_eq!(join_all((0..900).map(|number| put_as_user(&gateway, number))).await, [0; 900]);
+    assert!(began.elapsed() < Duration::from_millis(30), "{:?}", began.elapsed());
+    let denied = store.0.lock().denied;
+    assert_eq!(put_as_user(&gateway, 900).await, 0);
+    assert_eq!(store.0.lock().denied, denied, "etcd logs each denial");
+}
+
+#[tokio::test(start_paused = true)]
+async fn creates_without_the_guard_exceed_the_limit_by_at_most_one_for_each_further_gateway() {
+    for (count, seed) in [1, 2, 8].into_iter().cycle().zip(0..30) {
+        let store = TxnStore::default();
+        store.0.lock().jitter = Some(StdRng::seed_from_u64(seed));
+        let gateways = join_all((0..count).map(|_| running_gateway(&store, objects(100, "")))).await;
+        join_all((0..count * 200).map(|number| put_as_user(&gateways[number % count], number))).await;
+        let counted = store.0.lock().counted();
+        assert!((100..100 + count).contains(&counted), "{counted} objects at {count} gateways, seed {seed}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_user_needs_permissions_only_for_its_own_keys() {
+    let store = TxnStore::default();
+    let gateway = running_gateway(&store, objects(3, "")).await;
+    let mut codes = join_all((0..5).map(|number| put_as_user(&gateway, number))).await;
     codes.sort_unstable();
     assert_eq!(codes, [0, 0, 0, 8, 8]);
     assert!(store.0.lock().denied > 0);
@@ -581,10 +613,7 @@ async fn a_user_needs_permissions_only_for_its_own_keys() {
 async fn a_quota_that_nobody_may_count_is_named_in_the_refusal() {
     let store = TxnStore::default();
     store.0.lock().denies_all_counts = true;
-    let gateway = gateway(&store, objects(3, ""));
-    let running = gateway.clone();
-    tokio::spawn(async move { running.run(None).await });
-    time::sleep(Duration::from_secs(1)).await;
+    let gateway = running_gateway(&store, objects(3, "")).await;
     let refused = put(&gateway, "/q/a").await;
     assert_eq!(refused.status(), (7, "etcdserver: permission denied".into()));
     assert_eq!(refused.headers["forebay-reason"], "quota-uncountable");
