@@ -32,21 +32,22 @@ mod queue;
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use forebay_edge::{Body, Response, listener::RequestMemory};
+use forebay_edge::{Body, Response, grpc, listener::RequestMemory};
 use forebay_proto::{Error, KeyRange, methods::Method};
 use futures::FutureExt as _;
-use http::{HeaderValue, request};
+use http::{HeaderMap, HeaderValue, request};
 use tokio::time::Instant;
 
 use self::{
     assembly::{AssembledList, ListAssembly},
     claim::{MemoryClaim, MemoryClaims},
-    queue::{ListQueue, QueueFull, RequestIdentity},
+    queue::{ListQueue, QueueFull, QueueKey, RequestIdentity},
 };
 use super::{
     Admission,
-    memory::{MemoryLimiter, RESPONSE_WINDOW},
+    memory::{MemoryLimiter, MemoryReservation, RESPONSE_WINDOW},
     metrics::AdmissionMetrics,
+    outage::{self, OutageDetector},
     refusal::{Refusal, RefusalKind},
 };
 use crate::{
@@ -78,6 +79,10 @@ const KEY_BYTES: u64 = 128;
 const MEMORY_WAIT_MAX: Duration = Duration::from_secs(2);
 /// How often a list is read again, with a larger first page, because its revision was compacted in the meantime.
 const ATTEMPTS: u32 = 4;
+/// How long a page of a near member may pause. All other lists of its keys wait meanwhile.
+const PAGE_SILENCE_MAX: Duration = Duration::from_secs(1);
+/// How many pages of a list are requested again because they paused or broke. After that, a page may take any time.
+const PAGE_RETRIES: u32 = 2;
 
 /// Reads large lists in pages.
 pub(crate) struct PagedListLayer<S> {
@@ -87,6 +92,7 @@ pub(crate) struct PagedListLayer<S> {
     claims: MemoryClaims,
     metrics: AdmissionMetrics,
     upstream: Upstream,
+    outages: OutageDetector,
 }
 
 /// The result of a list, for all calls that joined it.
@@ -96,7 +102,8 @@ impl<S: Handler> PagedListLayer<S> {
     pub(crate) fn new(inner: S, admission: &Admission, upstream: Upstream) -> PagedListLayer<S> {
         let (memory, metrics) = (admission.0.memory.clone(), admission.0.metrics.clone());
         let claims = MemoryClaims::new(memory.total());
-        PagedListLayer { inner: Arc::new(inner), list_queue: Arc::default(), memory, claims, metrics, upstream }
+        let (inner, outages) = (Arc::new(inner), OutageDetector::new(admission, upstream.clone()));
+        PagedListLayer { inner, list_queue: Arc::default(), memory, claims, metrics, upstream, outages }
     }
 
     /// The number of objects in the first page; `None` if the call is not to be read in pages.
@@ -153,8 +160,13 @@ impl<S: Handler> PagedListLayer<S> {
         let summary = admitted.summary.as_ref().expect("a list has a summary");
         let keys = summary.keys.first().expect("a list has keys").clone();
         let range = summary.range.expect("a list is a range");
-        let unknown_token = admitted.token.filter(|_| admitted.client.user.is_none());
-        let keys = (keys, admitted.class.level, unknown_token, range.serializable);
+        let keys = QueueKey {
+            keys,
+            level: admitted.class.level,
+            unknown_token: admitted.token.filter(|_| admitted.client.user.is_none()),
+            is_serializable: range.serializable,
+            requires_leader: grpc::requires_leader(&head.headers),
+        };
         let identity = RequestIdentity::new(&head.headers, &call.message);
         let wait_max = super::list_wait_limit(Instant::now(), call.deadline);
         let reading = PagedRead {
@@ -166,6 +178,8 @@ impl<S: Handler> PagedListLayer<S> {
             range,
             page,
             page_bytes: (PAGE_BYTES * u64::from(self.upstream.distance_factor())).min(PAGE_BYTES_MAX),
+            silence_max: PAGE_SILENCE_MAX + 2 * self.upstream.round_trip(),
+            retries: PAGE_RETRIES,
             memory: self.memory.clone(),
             claim: self.claims.empty_claim(admitted.class.level),
             claim_wait_max: wait_max.max(MEMORY_WAIT_MAX),
@@ -182,6 +196,7 @@ impl<S: Handler> PagedListLayer<S> {
                 Ok(list.response().into())
             }
             Ok(Err(failure)) => Err(failure.duplicate()),
+            Err(QueueFull) if self.outages.has_outage() => Err(outage::failure(call.deadline).await),
             Err(QueueFull) => {
                 let rule = admitted.policy.policy.rule(admitted.class.rule).name.as_str();
                 let refusal =
@@ -195,7 +210,7 @@ impl<S: Handler> PagedListLayer<S> {
 /// The head for the requests of the pages. Other clients may wait for the same list, so it has no timeout, and it has
 /// the mark of a mirror, which a gateway with namespaces refuses.
 fn page_head(mut head: request::Parts) -> request::Parts {
-    head.headers.remove(forebay_edge::grpc::TIMEOUT);
+    head.headers.remove(grpc::TIMEOUT);
     head.headers.insert(MIRROR, HeaderValue::from_static("true"));
     head.extensions.insert(WideWindow);
     head
@@ -214,6 +229,9 @@ struct PagedRead<S> {
     page: u64,
     /// The intended size of the later pages.
     page_bytes: u64,
+    silence_max: Duration,
+    /// How many more pages may be requested again.
+    retries: u32,
     memory: MemoryLimiter,
     claim: MemoryClaim,
     claim_wait_max: Duration,
@@ -242,8 +260,7 @@ impl<S: Handler> PagedRead<S> {
             let left = limit - assembly.objects();
             let request =
                 page::request(linearizable.as_ref().unwrap_or(&self.message), assembly.next(), objects.min(left));
-            let response = self.inner.handle(self.call(request)).boxed().await?;
-            let message = match page::read(response, assembly.reserved(), &self.admitted.waits).await? {
+            let message = match self.read_page(request, assembly.reserved()).await? {
                 Ok(message) => message,
                 Err(status) if assembly.was_compacted_meanwhile(&status) => return Ok(None),
                 // A serializable list has reached a member that lags.
@@ -269,6 +286,25 @@ impl<S: Handler> PagedRead<S> {
                     return Ok(Some(AssembledList::status(page::status_of(&Refusal::no_memory()))));
                 }
             }
+        }
+    }
+
+    /// Reads one page. If its member fails in the middle of it, the page is requested again. The layers below cannot do
+    /// that, because they have handed on a part of the response.
+    async fn read_page(
+        &mut self,
+        request: Bytes,
+        reserved: &mut MemoryReservation,
+    ) -> Result<Result<Bytes, HeaderMap>, CallFailure> {
+        let reserved_before = reserved.bytes();
+        loop {
+            let response = self.inner.handle(self.call(request.clone())).boxed().await?;
+            let silence_max = if self.retries > 0 { self.silence_max } else { Duration::MAX };
+            match page::read(response, reserved, &self.admitted.waits, silence_max).await {
+                Err(CallFailure::Broken(_)) if self.retries > 0 => self.retries -= 1,
+                result => return result,
+            }
+            reserved.shrink_to(reserved_before);
         }
     }
 

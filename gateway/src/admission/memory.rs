@@ -88,6 +88,11 @@ impl MemoryReservation {
         (self.units + bytes.div_ceil(UNIT) > self.memory.total).then(|| self.memory.total())
     }
 
+    /// The reserved bytes.
+    pub(crate) fn bytes(&self) -> usize {
+        self.units * UNIT
+    }
+
     /// Frees all but `bytes`.
     pub(crate) fn shrink_to(&mut self, bytes: usize) {
         let kept = bytes.div_ceil(UNIT).min(self.units);

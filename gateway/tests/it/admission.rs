@@ -1,7 +1,7 @@
 //! The upstream, gateway and requests that the tests of admission share.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, VecDeque},
     net::SocketAddr,
     sync::{
         Arc,
@@ -72,6 +72,8 @@ struct Inner {
     takes: Duration,
     /// Set if a serializable read of any given revision comes too early.
     lags: AtomicBool,
+    /// For each of the next ranges, how long its response pauses halfway.
+    pauses: Mutex<VecDeque<Duration>>,
     seen: Mutex<Vec<ReceivedCall>>,
     running: AtomicUsize,
     /// Maximum number of calls at the same time, without streams.
@@ -136,7 +138,10 @@ impl Store {
                 Ok(asked) if asked.serializable && asked.revision > 0 && self.0.lags.load(Ordering::SeqCst) => {
                     grpc::refuse(tonic::Status::from(forebay_proto::Error::FutureRev))
                 }
-                Ok(asked) => grpc::reply_message(&self.range(&asked)),
+                Ok(asked) => match self.0.pauses.lock().pop_front() {
+                    Some(pause) => with_pause(&self.range(&asked), pause),
+                    None => grpc::reply_message(&self.range(&asked)),
+                },
                 Err(error) => grpc::refuse(tonic::Status::internal(format!("unmarshalling: {error}"))),
             },
             // etcd's default limit.
@@ -154,6 +159,16 @@ impl Service for Store {
     fn call(&self, request: Request) -> BoxFuture<'static, Response> {
         Box::pin(self.clone().answer(request))
     }
+}
+
+fn with_pause(range: &RangeResponse, pause: Duration) -> Response {
+    let mut first = grpc::encode(range);
+    let second = first.split_off(first.len() / 2);
+    let halves = stream::iter([(Duration::ZERO, first), (pause, second)]).then(async |(pause, half)| {
+        time::sleep(pause).await;
+        Ok(half)
+    });
+    grpc::reply_message(range).map(|_| Body::grpc_stream(halves))
 }
 
 fn header() -> ResponseHeader {

@@ -1,5 +1,7 @@
 //! One page of a list: builds its request from the client's request, and splits its response without decoding it.
 
+use std::time::Duration;
+
 use bytes::{BufMut as _, Bytes, BytesMut};
 use forebay_edge::{
     Response,
@@ -8,6 +10,7 @@ use forebay_edge::{
 use http::HeaderMap;
 use http_body_util::BodyExt as _;
 use prost::encoding;
+use tokio::time;
 
 use super::MEMORY_WAIT_MAX;
 use crate::{
@@ -51,11 +54,12 @@ pub(super) fn linearizable(message: &Bytes) -> Bytes {
 }
 
 /// Reads the message of a page, or the status that the upstream returned instead. The memory is reserved before the
-/// message is read.
+/// message is read. The response counts as broken if nothing arrives for `silence_max`.
 pub(super) async fn read(
     response: Box<Response>,
     reserved: &mut MemoryReservation,
     waits: &WaitTimes,
+    silence_max: Duration,
 ) -> Result<Result<Bytes, HeaderMap>, CallFailure> {
     let (head, mut body) = response.into_parts();
     if grpc::code(&head.headers).is_some() {
@@ -64,7 +68,8 @@ pub(super) async fn read(
     let mut prefix = BytesMut::new();
     let mut message: Option<BytesMut> = None;
     loop {
-        let Some(frame) = body.frame().await else {
+        let frame = time::timeout(silence_max, body.frame()).await;
+        let Some(frame) = frame.map_err(|elapsed| CallFailure::Broken(elapsed.into()))? else {
             return Err(CallFailure::Broken("the upstream ended its response without a status".into()));
         };
         let data = match frame.map_err(CallFailure::from_body)?.into_data() {

@@ -22,10 +22,18 @@ use tokio::time;
 
 use crate::admission::identity::TokenId;
 
-/// The keys of a list, its priority level, its token if the user is not known, and whether it is serializable. A list
-/// of another level may wait long for its seats. One with an unknown token may hang, because etcd waits for a simple
-/// token that names a future raft index. A linearizable one hangs without a quorum.
-pub(super) type QueueKey = (KeyRange, LevelId, Option<TokenId>, bool);
+/// What the lists of one queue have in common. A list must not wait behind one that may hang where it would not.
+#[derive(Clone, PartialEq, Eq, Hash)]
+pub(super) struct QueueKey {
+    pub(super) keys: KeyRange,
+    /// A list of another level may wait long for its seats.
+    pub(super) level: LevelId,
+    /// The token, if its user is not known. etcd waits for a simple token that names a future raft index.
+    pub(super) unknown_token: Option<TokenId>,
+    /// A linearizable list hangs without a quorum, unless it requires a leader.
+    pub(super) is_serializable: bool,
+    pub(super) requires_leader: bool,
+}
 
 /// Identifies equal calls. Two calls with the same message and the same credentials get the same response.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -178,7 +186,9 @@ mod tests {
     }
 
     fn keys() -> QueueKey {
-        (KeyRange::Range("a".into(), "b".into()), forebay_policies::Policy::builtin().rules[0].level, None, false)
+        let (keys, level) =
+            (KeyRange::Range("a".into(), "b".into()), forebay_policies::Policy::builtin().rules[0].level);
+        QueueKey { keys, level, unknown_token: None, is_serializable: false, requires_leader: false }
     }
 
     struct Lists {

@@ -42,6 +42,29 @@ async fn a_serializable_list_does_not_queue_behind_a_linearizable_one() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_list_that_requires_a_leader_does_not_queue_behind_one_that_does_not() {
+    let setup = Setup::new(Store::new(12_345, 300, Duration::from_secs(1)), Policy::builtin());
+    let mut with_leader = request(RANGE, list().encode_to_vec());
+    with_leader.headers_mut().insert("hasleader", "true".parse().unwrap());
+    let (first, second) = tokio::join!(setup.call(request(RANGE, list().encode_to_vec())), setup.call(with_leader));
+    assert_eq!((first.status().0, second.status().0), (0, 0));
+    assert_eq!(setup.store.0.running_max.load(Ordering::SeqCst), 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_page_that_pauses_is_requested_again_twice_at_most() {
+    // The list fits into memory only if the pages that were given up take none.
+    for (pauses, seconds) in [(&[60][..], 1), (&[0, 60, 60], 2), (&[60, 60, 5], 7)] {
+        let setup = Setup::new(Store::new(501, 100_000, Duration::ZERO), Policy::builtin());
+        setup.store.0.pauses.lock().extend(pauses.iter().copied().map(Duration::from_secs));
+        let began = Instant::now();
+        let answer = setup.call(request(RANGE, list().encode_to_vec())).await;
+        assert_eq!((answer.status(), began.elapsed().as_secs()), ((0, String::new()), seconds));
+        assert!(RangeResponse::decode(answer.messages[0].clone()).unwrap() == setup.store.range(&list()));
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_list_that_queues_too_long_is_refused() {
     let setup = Setup::new(Store::new(12_345, 300, Duration::from_secs(1)), Policy::builtin());
     let keys = RangeRequest { keys_only: true, ..list() };
