@@ -84,7 +84,7 @@ impl Metrics {
             upstream_seconds: HistogramVec::new(
                 HistogramOpts::new(
                     "forebay_gateway_upstream_response_seconds",
-                    "Time from opening an upstream stream to its response head, by endpoint; \
+                    "Time from opening an upstream stream to its response head or until it is abandoned, by endpoint; \
                      streams and long-running calls are left out.",
                 )
                 .buckets(buckets()?),
@@ -160,13 +160,14 @@ impl MetricHandles {
 
     /// Looks up the handles of one endpoint, so that its calls need no lookup.
     pub(crate) fn endpoint(&self, name: &str) -> EndpointMetrics {
-        let [answered, unsent, refused, broken] =
+        let [answered, unsent, refused, broken, abandoned] =
             OUTCOMES.map(|outcome| self.upstream_requests.with_label_values(&[name, outcome]));
         EndpointMetrics {
             answered,
             unsent,
             refused,
             broken,
+            abandoned,
             seconds: self.upstream_seconds.with_label_values(&[name]),
             connections: self.upstream_connections.with_label_values(&[name]),
         }
@@ -192,7 +193,7 @@ struct MethodMetrics {
 }
 
 /// The outcomes of an attempt at an endpoint.
-const OUTCOMES: [&str; 4] = ["answered", "unsent", "refused", "broken"];
+const OUTCOMES: [&str; 5] = ["answered", "unsent", "refused", "broken", "abandoned"];
 
 /// The metrics of one endpoint.
 #[derive(Debug)]
@@ -201,6 +202,7 @@ pub(crate) struct EndpointMetrics {
     pub(crate) unsent: IntCounter,
     pub(crate) refused: IntCounter,
     pub(crate) broken: IntCounter,
+    pub(crate) abandoned: IntCounter,
     pub(crate) seconds: Histogram,
     pub(crate) connections: IntGauge,
 }

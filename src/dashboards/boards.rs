@@ -207,7 +207,7 @@ const CLIENTS: Board = Board {
                 stack("Calls to members", "reqps", &[q(
                     "sum by (endpoint, exported_endpoint, outcome) (rate(forebay_gateway_upstream_requests_total{@}[$__rate_interval]))",
                     "{{endpoint}} {{exported_endpoint}} {{outcome}}")],
-                    "What gateways pass on, by member. Anything but answered is a member or a network that fails."),
+                    "What gateways pass on, by member. Abandoned calls timed out, were cancelled, or were answered by another member first. Unsent, refused and broken ones mean that a member or the network fails."),
                 lines("Response time of members", "s", &[q(
                     "histogram_quantile(0.99, sum by (le, endpoint, exported_endpoint) (rate(forebay_gateway_upstream_response_seconds_bucket{@}[$__rate_interval])))",
                     "{{endpoint}} {{exported_endpoint}} p99")],

@@ -103,6 +103,21 @@ async fn b41_a_mutation_never_ends_in_a_code_on_which_clients_repeat_it() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn calls_that_time_out_at_a_member_are_in_its_metrics() {
+    let setup = Setup::new(1).await;
+    for (path, action) in
+        [(PUT, FakeAction::Answer("")), (PUT, FakeAction::Stall), ("/v3lockpb.Lock/Lock", FakeAction::Stall)]
+    {
+        setup.fakes[0].then(action);
+        call(&setup.gateway.api(), within(request(path, "p"), Duration::from_secs(5))).await;
+    }
+    assert_eq!(setup.metric("forebay_gateway_upstream_requests_total", &[("outcome", "abandoned")]), 1.0);
+    let families = setup.registry.gather();
+    let seconds = families.iter().find(|family| family.name() == "forebay_gateway_upstream_response_seconds").unwrap();
+    assert_eq!(seconds.get_metric()[0].get_histogram().get_sample_sum().round(), 5.0);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_read_fails_with_deadline_exceeded() {
     let setup = Setup::new(1).await;
     setup.fakes[0].then(FakeAction::Stall);
@@ -607,6 +622,21 @@ async fn a_member_without_a_quorum_lists_the_leases_before_the_deadline() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_member_that_cannot_catch_up_does_not_list_the_leases() {
+    let setup = Setup::new(2).await;
+    let api = setup.gateway.api();
+    // Calls take turns, so one of the two begins at the member that lags.
+    for _ in 0..2 {
+        setup.fakes[0].then(FakeAction::Stall);
+        let mut list = request(LEASES, "");
+        list.headers_mut().insert("grpc-timeout", "200m".parse().unwrap());
+        assert_eq!(call(&api, list).await.status().0, 0);
+    }
+    let paths = setup.fakes[0].received().into_iter().map(|call| call.path).collect::<Vec<_>>();
+    assert_eq!(paths, [RANGE]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn b45_a_member_catches_up_before_it_lists_the_leases() {
     let setup = Setup::new(2).await;
     setup.fakes.iter().for_each(|fake| _ = fake.then(FakeAction::Slow(Duration::from_millis(20), "")));
@@ -636,6 +666,21 @@ async fn calls_that_get_no_seat_after_an_outage_of_a_local_member_may_be_retried
         assert_eq!(codes_of_burst().await, [0, UNAVAILABLE].into());
         sleep(Duration::from_secs(15)).await;
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_list_whose_turn_does_not_come_during_an_outage_may_be_retried() {
+    let member = Arc::new(MemberWithOutages::default());
+    let mut config = Config::default();
+    config.admission.local_member = Some(member.clone());
+    let setup = Setup::with(1, config).await;
+    let api = setup.gateway.api();
+    *member.leaderless_at.lock() = Some(Instant::now());
+    let list = RangeRequest { key: "a".into(), range_end: "b".into(), ..Default::default() }.encode_to_vec();
+    setup.fakes[0].then(FakeAction::Slow(Duration::from_secs(2), ""));
+    let hurried = within(request(RANGE, list.clone()), Duration::from_secs(1));
+    let (first, second) = tokio::join!(biased; call(&api, request(RANGE, list.clone())), call(&api, hurried));
+    assert_eq!((first.status().0, second.status().0), (0, UNAVAILABLE));
 }
 
 #[tokio::test(start_paused = true)]

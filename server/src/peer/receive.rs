@@ -145,6 +145,7 @@ impl SnapshotReceiver {
         let _loan = self.backend.reserve.lend_to_snapshot();
         let file = self.save(index, message.term(), bytes).await.map_err(|error| unsaved(&error))?;
         let (bytes, took) = (fs::metadata(&file.0).ok().map(|file| file.len()), began.elapsed());
+        network.metrics.received_bytes.with_label_values(&[&from]).inc_by(bytes.unwrap_or(0));
         tracing::info!(remote_snapshot_sender_id = from, index, bytes, ?took, "received and saved database snapshot");
         self.prepare(&file, &metadata).await.map_err(|error| unsaved(&error))?;
         // Once raft has accepted the snapshot, the file must outlast this call and this process.

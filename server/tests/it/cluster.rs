@@ -341,6 +341,7 @@ async fn a_member_that_lags_installs_a_snapshot_and_its_watchers_miss_nothing() 
         .filter(|name| name.contains("snap.db"))
         .collect();
     assert_eq!(left, [""; 0], "received files are gone once they are installed");
+    assert!(back.metric("etcd_network_peer_received_bytes_total") > 16_384.0, "a db file has more than four pages");
     cluster.nodes.push(back);
     cluster.agree().await;
 }

@@ -26,6 +26,7 @@ use super::{
     upload::Upload,
 };
 use crate::{
+    metrics::EndpointMetrics,
     request::call::{CallFailure, OwnStream, WideWindow},
     response,
     upstream::connections::connection::{Connection, StreamPermit},
@@ -113,6 +114,7 @@ pub(crate) async fn exchange(
     let mut hang_signal = token_index
         .filter(|_| !method.is_open_ended())
         .map(|index| token_check::hangs(connection, method, index).boxed());
+    let mut abandonment = Abandonment { metrics: (!method.may_last()).then_some(metrics), began };
     let answered = poll_fn(|cx| {
         if let Poll::Ready(Err(failure)) = pump.poll(&mut upload, cx) {
             return Poll::Ready(Err(ExchangeError::Ended(failure)));
@@ -129,6 +131,7 @@ pub(crate) async fn exchange(
         polled
     })
     .await;
+    abandonment.metrics = None;
     let response = match answered.and_then(reject_empty) {
         Ok(response) => response,
         Err(end) => {
@@ -195,6 +198,23 @@ pub(crate) async fn exchange(
         }
     };
     Ok(Response::from_parts(head, body).into())
+}
+
+/// Counts a short call that is dropped before its response, for example at its deadline. Without that, a member that
+/// hangs would look idle and fast.
+struct Abandonment<'a> {
+    /// `None` if the call is not counted this way.
+    metrics: Option<&'a EndpointMetrics>,
+    began: Instant,
+}
+
+impl Drop for Abandonment<'_> {
+    fn drop(&mut self) {
+        if let Some(metrics) = self.metrics {
+            metrics.abandoned.inc();
+            metrics.seconds.observe(self.began.elapsed().as_secs_f64());
+        }
+    }
 }
 
 /// How long the head of a stream is held back for trailers that etcd has sent right after it.
