@@ -39,6 +39,10 @@ const DENIED_MAX: Duration = Duration::from_secs(600);
 /// The number of gateways that may send writes without a guard to one budget at the same time.
 pub(super) const GATEWAYS_MAX: u64 = 8;
 
+/// The most keys that a gateway sends without the guard between two counts near the limit. Other gateways may have
+/// used up the room meanwhile, so this bounds the excess.
+const UNGUARDED_MAX: u64 = 64;
+
 /// How long a budget remembers that a token may not write its guard, and how many such tokens it remembers.
 const GUARD_DENIED_FOR: Duration = Duration::from_secs(5);
 const GUARD_DENIALS_MAX: usize = 64;
@@ -133,7 +137,8 @@ impl GuardState {
 
     /// Returns true if this number of keys fits without the guard, even if other gateways send as many at this time.
     pub(super) fn has_room_without_guard(&self, keys: usize, limit: u64) -> bool {
-        self.has_room(keys, limit.saturating_sub((GATEWAYS_MAX - 1) * (self.unguarded + keys as u64)), None)
+        let unguarded = self.unguarded + keys as u64;
+        unguarded <= UNGUARDED_MAX && self.has_room(keys, limit.saturating_sub((GATEWAYS_MAX - 1) * unguarded), None)
     }
 
     /// Records keys that are sent without the guard. Returns the highest possible number of objects.

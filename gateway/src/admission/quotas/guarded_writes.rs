@@ -114,8 +114,7 @@ impl<S: Handler> QuotaLayer<S> {
         Err(contended(near[0]))
     }
 
-    /// Sends a write as it came. If little room is left, it runs alone and right after a count, so that each gateway
-    /// exceeds the limit by at most one write.
+    /// Sends a write as it came. If little room is left, it runs alone and right after a count.
     async fn send_without_guards(
         &self,
         mut locked: LockedBudgets<'_>,

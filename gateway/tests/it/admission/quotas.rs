@@ -581,14 +581,15 @@ async fn creates_without_the_permission_for_the_guard_do_not_wait_for_each_other
     let gateway = running_gateway(&store, objects(4000, "")).await;
     let began = time::Instant::now();
     assert_eq!(join_all((0..900).map(|number| put_as_user(&gateway, number))).await, [0; 900]);
-    assert!(began.elapsed() < Duration::from_millis(30), "{:?}", began.elapsed());
+    // Each call takes 2 ms.
+    assert!(began.elapsed() < Duration::from_millis(150), "{:?}", began.elapsed());
     let denied = store.0.lock().denied;
     assert_eq!(put_as_user(&gateway, 900).await, 0);
     assert_eq!(store.0.lock().denied, denied, "etcd logs each denial");
 }
 
 #[tokio::test(start_paused = true)]
-async fn creates_without_the_guard_exceed_the_limit_by_at_most_one_for_each_further_gateway() {
+async fn equal_bursts_without_the_guard_exceed_the_limit_by_at_most_one_for_each_further_gateway() {
     for (count, seed) in [1, 2, 8].into_iter().cycle().zip(0..30) {
         let store = TxnStore::default();
         store.0.lock().jitter = Some(StdRng::seed_from_u64(seed));
@@ -596,6 +597,19 @@ async fn creates_without_the_guard_exceed_the_limit_by_at_most_one_for_each_furt
         join_all((0..count * 200).map(|number| put_as_user(&gateways[number % count], number))).await;
         let counted = store.0.lock().counted();
         assert!((100..100 + count).contains(&counted), "{counted} objects at {count} gateways, seed {seed}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn creates_without_the_guard_use_little_of_the_room_that_others_have_taken_since_the_count() {
+    for (limit, excess_max) in [(100, 12), (4000, 64)] {
+        let store = TxnStore::default();
+        let gateway = running_gateway(&store, objects(limit as u32, "")).await;
+        assert_eq!(put_as_user(&gateway, 0).await, 0);
+        store.answer(TXN, puts_of(&(1..limit).map(|key| format!("/q/{key}")).collect::<Vec<_>>()).into());
+        join_all((limit..limit + 200).map(|number| put_as_user(&gateway, number))).await;
+        let excess = store.0.lock().counted() - limit;
+        assert!(excess <= excess_max, "{excess} beyond {limit}");
     }
 }
 
