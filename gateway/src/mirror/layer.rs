@@ -67,7 +67,8 @@ impl<S: Handler> Handler for MirrorLayer<S> {
                 Err(call) => call,
             },
             Rpc::LeaseKeepAlive if !has_unusual_metadata(call.request.headers()) => {
-                return Ok(active.tracker.raise_headers(active.renewals.serve(call)).into());
+                let identity = active.state.identity_of(call.request.headers());
+                return Ok(active.tracker.raise_headers(active.renewals.serve(call, identity)).into());
             }
             Rpc::Compact => compactions::wait_for_mirror(&active.state, call).boxed().await,
             _ => call,

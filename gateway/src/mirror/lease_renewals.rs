@@ -95,13 +95,13 @@ impl LeaseRenewals {
     }
 
     /// Serves one client's keep-alive stream.
-    pub(super) fn serve(&self, call: Box<Call>) -> Response {
+    pub(super) fn serve(&self, call: Box<Call>, identity: CallerIdentity) -> Response {
         let (head, body) = call.request.into_parts();
         let requires_leader = grpc::requires_leader(&head.headers);
         let client = RenewalSession {
             renewals: self.clone(),
             id: self.0.new_id(),
-            key: StreamKey { identity: CallerIdentity::of(&head.headers), requires_leader },
+            key: StreamKey { identity, requires_leader },
             requests: Some(Messages::new(&head.headers, body, REQUEST_BYTES_MAX)),
             unanswered: FuturesOrdered::new(),
             streams: VecDeque::new(),

@@ -17,7 +17,6 @@ use super::{
     reads::{NotServable, quorum_read_request::ReadCheck, wait_until_fresh},
     state::{MirrorState, ServingMirror},
 };
-use crate::own_calls::identity::CallerIdentity;
 
 /// Access to the mirror while one exists.
 #[derive(Clone)]
@@ -57,8 +56,8 @@ impl MirrorView {
     /// Waits until the mirror contains everything that was committed before this call. Returns false if that fails.
     /// `key` is one that the caller should be allowed to read.
     pub(crate) async fn catch_up(&self, mirror: &FilledMirror, caller: &HeaderMap, key: &[u8]) -> bool {
-        let identity = CallerIdentity::of(caller);
-        let range = (!identity.is_anonymous()).then(|| KeyRange::Key(Bytes::copy_from_slice(key)));
+        let identity = self.0.identity_of(caller);
+        let range = self.0.may_be_user(&identity).then(|| KeyRange::Key(Bytes::copy_from_slice(key)));
         match wait_until_fresh(&self.0, &mirror.0, &identity, false, &ReadCheck { range, revision: 0 }).await {
             Err(NotServable::Pass(MirrorOutcome::Unconfirmed)) => {
                 // The caller may not read the key, although it may write. Wait for the gateway's next heartbeat, which

@@ -116,7 +116,7 @@ pub(super) async fn range(
         // The mirror exists to keep floods of lists away from the upstream.
         Err(_) => return Err(CallFailure::Refused(Error::TooManyRequests.into())),
     };
-    let identity = CallerIdentity::of(call.request.headers());
+    let identity = state.identity_of(call.request.headers());
     let read_check = ReadCheck { range: state.may_be_user(&identity).then_some(keys), revision: request.revision };
     match wait_until_fresh(state, &serving, &identity, request.serializable, &read_check).await {
         Ok(()) => {}

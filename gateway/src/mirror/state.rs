@@ -16,6 +16,7 @@ use forebay_keyspace::{
     mirror::MirrorReader,
     watch::{Hub, HubStats},
 };
+use http::HeaderMap;
 use parking_lot::Mutex;
 use tokio::{
     sync::{Notify, Semaphore, watch},
@@ -268,6 +269,11 @@ impl MirrorState {
             // An error means that the mirror was dropped, which ends its streams too.
             let _ = stream_generation.changed().await;
         }
+    }
+
+    /// Returns the identity with which the upstream is asked about a client's call.
+    pub(super) fn identity_of(&self, metadata: &HeaderMap) -> CallerIdentity {
+        if self.has_common_name { CallerIdentity::beside_common_name(metadata) } else { CallerIdentity::of(metadata) }
     }
 
     /// Returns whether the upstream may know the caller as a user. Then the user's permissions must be checked.

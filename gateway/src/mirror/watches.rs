@@ -41,10 +41,7 @@ use super::{
     start::ActiveMirror,
     state::{MirrorState, ServingMirror},
 };
-use crate::{
-    own_calls::identity::{CallerIdentity, is_outdated_jwt},
-    response::watch_scanner::cancel_reason,
-};
+use crate::{own_calls::identity::is_outdated_jwt, response::watch_scanner::cancel_reason};
 
 /// How long a progress request waits for a mirror that lags. After that, it gets no response.
 const LAG_MAX: Duration = Duration::from_secs(1);
@@ -57,7 +54,7 @@ pub(super) const CHECK_AGAIN: &str = "etcdserver: watch permissions must be chec
 
 /// Serves a watch stream until the mirror, the permissions or a required leader are lost.
 pub(super) fn serve(mirror: &ActiveMirror, serving: Arc<ServingMirror>, request: Request) -> Response {
-    let (authorization, mut denied) = mirror.authorizer.admit(CallerIdentity::of(request.headers()));
+    let (authorization, mut denied) = mirror.authorizer.admit(mirror.state.identity_of(request.headers()));
     let streams_ended = mirror.state.streams_ended(&serving);
     let lost_leader = mirror.state.leader.lost_by(request.headers());
     let stream = Arc::new(StreamControl::new());

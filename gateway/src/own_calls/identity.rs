@@ -10,6 +10,9 @@ use tonic::Status;
 /// The metadata key of a token.
 pub(crate) const TOKEN: HeaderName = HeaderName::from_static("token");
 
+/// The metadata key by which etcd recognises a JSON call. It does not take such a call as that of a certificate's user.
+pub(crate) const FROM_JSON: HeaderName = HeaderName::from_static("grpcgateway-accept");
+
 /// Errors with which an upstream denies access.
 const DENIALS: [Error; 5] =
     [Error::UserEmpty, Error::InvalidAuthToken, Error::AuthOldRevision, Error::PermissionDenied, Error::AuthFailed];
@@ -58,7 +61,8 @@ pub(crate) fn index_in_token(token: &[u8]) -> Option<u64> {
     str::from_utf8(&token[dot_at + 1..]).ok()?.parse().ok()
 }
 
-/// The auth token of a call with its metadata key, or none.
+/// The auth token of a call with its metadata key, or none. For one exception, see
+/// [`CallerIdentity::beside_common_name`].
 ///
 /// The gateway never checks a token itself. It sends the token to the upstream, which then checks its signature, its
 /// age, the user and the user's permissions.
@@ -69,6 +73,13 @@ impl CallerIdentity {
     /// Returns the identity that etcd reads from metadata.
     pub(crate) fn of(metadata: &HeaderMap) -> CallerIdentity {
         CallerIdentity(token_field(metadata).map(|(name, value)| (name, value.clone())))
+    }
+
+    /// Like [`CallerIdentity::of`], if the gateway's certificate has a common name. A JSON call without a token then
+    /// differs from other calls without one, and [`FROM_JSON`] takes the place of its token.
+    pub(crate) fn beside_common_name(metadata: &HeaderMap) -> CallerIdentity {
+        let json = || metadata.contains_key(FROM_JSON).then(|| (FROM_JSON, HeaderValue::from_static("*/*")));
+        CallerIdentity(CallerIdentity::of(metadata).0.or_else(json))
     }
 
     /// Creates the identity for a token that `Authenticate` returned.

@@ -16,11 +16,14 @@ use futures::{
     FutureExt as _,
     future::{BoxFuture, Shared, WeakShared},
 };
-use http::{HeaderMap, HeaderValue};
+use http::{HeaderMap, HeaderValue, header::AUTHORIZATION};
 use parking_lot::Mutex;
 use tokio::time;
 
-use crate::admission::identity::TokenId;
+use crate::{
+    admission::identity::TokenId,
+    own_calls::identity::{FROM_JSON, TOKEN},
+};
 
 /// What the lists of one queue have in common. A list must not wait behind one that may hang where it would not.
 #[derive(Clone, PartialEq, Eq, Hash)]
@@ -44,7 +47,7 @@ pub(super) struct RequestIdentity {
 
 impl RequestIdentity {
     pub(super) fn new(headers: &HeaderMap, message: &Bytes) -> RequestIdentity {
-        let credentials = ["token", "authorization", "hasleader"].map(|name| headers.get(name).cloned());
+        let credentials = [TOKEN, AUTHORIZATION, FROM_JSON].map(|name| headers.get(name).cloned());
         RequestIdentity { message: message.clone(), credentials }
     }
 }
@@ -243,6 +246,12 @@ mod tests {
         );
         assert_eq!((a, b, c), (0, 1, 2));
         assert_eq!(began.elapsed(), Duration::from_secs(3), "one after the other");
+    }
+
+    #[test]
+    fn a_json_call_does_not_share_the_list_of_a_certificates_user() {
+        let json = HeaderMap::from_iter([(FROM_JSON, HeaderValue::from_static("*/*"))]);
+        assert_ne!(RequestIdentity::new(&json, &"all".into()), identity("all", None));
     }
 
     #[tokio::test(start_paused = true)]

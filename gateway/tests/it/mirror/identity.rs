@@ -496,6 +496,18 @@ async fn b36_clients_without_a_token_get_only_the_permissions_of_the_common_name
         assert_eq!((code, text.as_str()), DENIED);
     }
     let watch = |key: &'static str| pb::WatchCreateRequest { key: key.into(), ..Default::default() };
+    let (writer, watch_body) = Writer::new();
+    let [json_range, json_watch] = [
+        request("/etcdserverpb.KV/Range", get("a").encode_to_vec()),
+        with_body("/etcdserverpb.Watch/Watch", watch_body),
+    ]
+    .map(|mut request| {
+        request.headers_mut().insert("grpcgateway-accept", "*/*".parse().unwrap());
+        request
+    });
+    assert_eq!(call(&setup.api, json_range).await.status(), (3, "etcdserver: user name is empty".into()));
+    let mut json_watch = Stream { writer, reader: Reader::new(setup.api.call(json_watch).await.into_body()) };
+    assert!(json_watch.create(watch("a")).await.cancel_reason.ends_with("user name is empty"));
     let refused = setup.watch(None).await.create(watch("b")).await;
     assert!(refused.canceled && refused.watch_id == -1, "{refused:?}");
     let mut stream = setup.watch(None).await;

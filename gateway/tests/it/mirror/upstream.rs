@@ -398,7 +398,8 @@ impl FakeEtcd {
             self.require_leader()?;
         }
         let token = request.headers().get("token").map(|token| token.to_str().expect("a token is text").to_owned());
-        let token = token.as_deref().or(self.0.state.lock().common_name);
+        let is_json = request.headers().contains_key("grpcgateway-accept");
+        let token = token.as_deref().or(self.0.state.lock().common_name.filter(|_| !is_json));
         if self.0.state.lock().has_no_space && token != Some("gateway") && matches!(method.as_str(), "Range" | "Txn") {
             return Err(Error::NoSpace.into());
         }
