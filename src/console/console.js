@@ -603,9 +603,9 @@ function watches() {
 function storage() {
   const endpoints = new Map();
   for (const [labels, value] of now().page.get('forebay_gateway_upstream_connections') || []) endpoints.set(labels.endpoint, value);
-  const upstream = endpoints.size ? [card('Upstream', '', table(['MEMBER', 'STATE', 'CONNECTIONS', 'ANSWERED/s', 'FAILED/s', 'p99'], [...endpoints].map(([name, open]) => {
-    const own = outcome => labels => labels.endpoint === name && (labels.outcome === 'answered') === outcome;
-    return [name, open ? el('span', { class: 'good' }, 'connected') : el('span', { class: 'bad' }, 'down'), open, number(0, count(rate('forebay_gateway_upstream_requests_total', own(true)))), number(0, count(rate('forebay_gateway_upstream_requests_total', own(false)))),
+  const upstream = endpoints.size ? [card('Upstream', '', table(['MEMBER', 'STATE', 'CONNECTIONS', 'ANSWERED/s', 'FAILED/s', 'ABANDONED/s', 'p99'], [...endpoints].map(([name, open]) => {
+    const calls = (...outcomes) => number(0, count(rate('forebay_gateway_upstream_requests_total', labels => labels.endpoint === name && outcomes.includes(labels.outcome))));
+    return [name, open ? el('span', { class: 'good' }, 'connected') : el('span', { class: 'bad' }, 'down'), open, calls('answered'), calls('unsent', 'refused', 'broken'), calls('abandoned'),
       number(0, shownTime(quantile('forebay_gateway_upstream_response_seconds', 0.99, labels => labels.endpoint === name)))];
   })))] : [];
   if (!isMember()) return upstream;
