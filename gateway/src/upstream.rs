@@ -25,12 +25,16 @@ mod member;
 mod pool;
 pub(crate) mod version;
 
-use std::time::Duration;
+use std::{future::pending, sync::Arc, time::Duration};
 
 use forebay_edge::{Api, Response, trace};
-use futures::FutureExt as _;
-use tokio::sync::watch;
+use futures::{FutureExt as _, future::join_all};
+use tokio::{
+    sync::watch,
+    time::{self, Instant},
+};
 
+use self::health::{leader_check::leader_report, liveness::SILENCE_MAX, stream_watchdog::STREAM_INTERVAL};
 pub use self::{
     address::{Address, AddressError},
     config::{KEEPALIVE_MIN, PoolConfig},
@@ -100,6 +104,23 @@ impl Upstream {
     pub(crate) fn has_lost_member_within(&self, period: Duration) -> bool {
         let Upstream::Remote(Pool(pool)) = self else { return false };
         pool.endpoints.load().iter().any(|endpoint| endpoint.liveness.was_lost_within(period))
+    }
+
+    /// Waits until a member has been silent for a while, since after this call began, although another one works.
+    pub(crate) async fn member_falls_silent(&self) {
+        let Upstream::Remote(Pool(pool)) = self else { return pending().await };
+        let began = Instant::now();
+        loop {
+            time::sleep(STREAM_INTERVAL).await;
+            let endpoints = Arc::clone(&pool.endpoints.load());
+            let reports = join_all(endpoints.iter().map(leader_report)).await;
+            let recently = STREAM_INTERVAL..=began.elapsed() + SILENCE_MAX;
+            if reports.contains(&LeaderReport::HasLeader)
+                && endpoints.iter().any(|endpoint| recently.contains(&endpoint.liveness.silent_for()))
+            {
+                return;
+            }
+        }
     }
 
     /// Returns true if writes wait, and no member has completed one for too long.

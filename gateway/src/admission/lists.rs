@@ -81,7 +81,8 @@ const MEMORY_WAIT_MAX: Duration = Duration::from_secs(2);
 const ATTEMPTS: u32 = 4;
 /// How long a page of a near member may pause. All other lists of its keys wait meanwhile.
 const PAGE_SILENCE_MAX: Duration = Duration::from_secs(1);
-/// How many pages of a list are requested again because they paused or broke. After that, a page may take any time.
+/// How many pages of a list are requested again because they paused or broke. After that, a page may pause for as
+/// long as its member answers other calls.
 const PAGE_RETRIES: u32 = 2;
 
 /// Reads large lists in pages.

@@ -186,6 +186,59 @@ async fn calls_are_answered_soon_though_two_of_three_members_are_frozen() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_page_that_may_pause_for_any_time_ends_if_its_member_freezes() {
+    let setup = Setup::new(2).await;
+    setup.fakes.iter().cycle().take(6).for_each(|fake| _ = fake.then(FakeAction::StallAfter(1)));
+    let list = RangeRequest { key: "a".into(), range_end: "b".into(), ..Default::default() }.encode_to_vec();
+    let freeze_third_attempt = async {
+        sleep(Duration::from_millis(1_500)).await;
+        let before = setup.fakes[0].received().len();
+        sleep(Duration::from_secs(5)).await;
+        assert_eq!(setup.calls_received(), 3);
+        setup.fakes[usize::from(setup.fakes[0].received().len() == before)].freeze();
+        Instant::now()
+    };
+    let api = setup.gateway.api();
+    let (answer, frozen_at) = tokio::join!(call(&api, request(RANGE, list)), freeze_third_attempt);
+    assert_eq!(answer.status().0, UNAVAILABLE);
+    assert!((1_500..3_000).contains(&frozen_at.elapsed().as_millis()), "{:?}", frozen_at.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_page_that_keeps_arriving_stays_at_a_member_whose_checks_are_late() {
+    let setup = Setup::new(2).await;
+    setup.fakes.iter().for_each(|fake| _ = fake.then(FakeAction::StallAfter(40)));
+    let list = RangeRequest { key: "a".into(), range_end: "b".into(), ..Default::default() }.encode_to_vec();
+    let api = setup.gateway.api();
+    tokio::spawn(async move { call(&api, request(RANGE, list)).await });
+    sleep(Duration::from_millis(100)).await;
+    setup.fakes.iter().find(|fake| !fake.received().is_empty()).unwrap().set_check_delay(Duration::from_secs(4));
+    sleep(Duration::from_secs(15)).await;
+    assert_eq!(setup.calls_received(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_long_write_gives_up_its_seats_only_if_a_member_falls_silent() {
+    let put = PutRequest { key: "k".into(), value: vec![0; 1 << 20].into(), ..Default::default() }.encode_to_vec();
+    for freezes in [false, true] {
+        let setup = Setup::new(2).await;
+        let api = setup.gateway.api();
+        setup.fakes.iter().for_each(|fake| _ = fake.then(FakeAction::Stall));
+        let second = async {
+            sleep(Duration::from_millis(100)).await;
+            let stalled = setup.fakes.iter().position(|fake| !fake.received().is_empty()).unwrap();
+            setup.fakes[1 - stalled].forget();
+            if freezes {
+                setup.fakes[stalled].freeze();
+            }
+            call(&api, request(PUT, put.clone())).await.status().0
+        };
+        let first = call(&api, within(request(PUT, put.clone()), Duration::from_secs(10)));
+        assert_eq!(tokio::join!(first, second).1 == 0, freezes);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn no_write_goes_to_a_frozen_member_when_the_others_are_late_too() {
     let setup = Setup::new(3).await;
     let api = setup.gateway.api();

@@ -60,6 +60,8 @@ pub(crate) enum FakeAction {
     Stall,
     /// Sends the head, then nothing.
     StallAfterHead,
+    /// Sends the head and this many empty messages, half a second apart, then nothing.
+    StallAfter(usize),
     /// Ends the response without trailers.
     NoTrailers(&'static str),
     /// Answers with an HTTP status and without gRPC fields.
@@ -394,8 +396,12 @@ impl FakeMember {
                 respond.send_reset(Reason::CANCEL);
             }
             FakeAction::Stall => self.until_reset(|cx| respond.poll_reset(cx)).await,
-            FakeAction::StallAfterHead => {
+            FakeAction::StallAfterHead | FakeAction::StallAfter(_) => {
                 let mut stream = respond.send_response(head_of(200), false).unwrap();
+                for _ in 0..if let FakeAction::StallAfter(messages) = act { messages } else { 0 } {
+                    let _ = stream.send_data(grpc::framed(&[]), false);
+                    time::sleep(Duration::from_millis(500)).await;
+                }
                 self.until_reset(|cx| stream.poll_reset(cx)).await;
             }
             FakeAction::NoTrailers(message) => {

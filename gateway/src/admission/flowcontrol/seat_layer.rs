@@ -225,7 +225,7 @@ impl<S: Handler> Handler for SeatLayer<S> {
             drop(trace::part(WAIT_SPAN));
             return response_future.await;
         }
-        let SeatedRequest { seat, additional_seats, reserved, began } =
+        let SeatedRequest { seat, mut additional_seats, reserved, began } =
             match self.acquire(&admitted, scanned, deadline).boxed().await {
                 Ok(seated) => seated,
                 Err(_) if self.outages.has_outage() => {
@@ -240,8 +240,14 @@ impl<S: Handler> Handler for SeatLayer<S> {
             };
         admitted.sent_at.get_or_init(|| began);
         let mut polls = 0;
+        // One write that hangs at a silent member would keep all long writes from the other members.
+        let is_long_write = admitted.rpc.work() == Work::Write && admitted.bytes() >= LONG_WRITE;
+        let mut silence = is_long_write.then(|| self.upstream.member_falls_silent().boxed());
         let polled = poll_fn(|cx| {
             polls += 1;
+            if silence.take_if(|silence| silence.poll_unpin(cx).is_ready()).is_some() {
+                additional_seats.clear();
+            }
             response_future.as_mut().poll(cx)
         });
         let response = polled.await;

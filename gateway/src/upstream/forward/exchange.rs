@@ -29,7 +29,10 @@ use crate::{
     metrics::EndpointMetrics,
     request::call::{CallFailure, OwnStream, WideWindow},
     response,
-    upstream::connections::connection::{Connection, StreamPermit},
+    upstream::{
+        connections::connection::{Connection, StreamPermit},
+        endpoint::Endpoint,
+    },
 };
 
 /// Reason why a call got no response, or one that another member may improve on.
@@ -99,7 +102,12 @@ pub(crate) async fn exchange(
     };
     let own = head.extensions().get();
     let is_client_stream = own.is_none() && method.effect == Effect::Stream;
-    let mut move_signal = move_signal(connection, method, own);
+    let is_page = method.rpc.lists() && extensions.get::<WideWindow>().is_some();
+    let mut move_signal = match is_page {
+        // The gateway asks for the page of a list again. It may still end on a retired connection.
+        true => Some(connection.endpoint.liveness.add_client_stream().boxed()),
+        false => move_signal(connection, method, own),
+    };
     connection.host.record_request();
     let mut response = match connection.sender.send(head.map(|()| body)) {
         Ok(response) => response,
@@ -194,7 +202,16 @@ pub(crate) async fn exchange(
                 download.widen_window(by);
             }
             let response = endpoint.unread.add(method.rpc, extensions, download);
-            Body::new(UpstreamResponseBody { upload, pump, response, window, move_signal, _permit: permit })
+            let page_source = is_page.then(|| Arc::clone(endpoint));
+            Body::new(UpstreamResponseBody {
+                upload,
+                pump,
+                response,
+                window,
+                move_signal,
+                page_source,
+                _permit: permit,
+            })
         }
     };
     Ok(Response::from_parts(head, body).into())
@@ -364,6 +381,9 @@ struct UpstreamResponseBody {
     window: ReceiveWindow,
     /// Resolves when the stream has to be opened elsewhere.
     move_signal: Option<BoxFuture<'static, ()>>,
+    /// The endpoint that sends a page of a list. Its data shows that it is alive, while on a slow link the response to
+    /// a leader check may wait behind that data.
+    page_source: Option<Arc<Endpoint>>,
     _permit: Option<StreamPermit>,
 }
 
@@ -389,6 +409,9 @@ impl http_body::Body for UpstreamResponseBody {
             more
         });
         let Some(more) = more else { return Poll::Ready(Some(Err(CallFailure::Unread))) };
+        if let (Poll::Ready(Some(Ok(_))), Some(endpoint)) = (&more, &this.page_source) {
+            endpoint.liveness.record_response();
+        }
         more.map_err(|error| CallFailure::Broken(error.into()))
     }
 

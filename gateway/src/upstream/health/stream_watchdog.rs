@@ -1,7 +1,7 @@
 //! Ends the streams of clients at a member that will not answer, long before a probe or a keepalive ping would.
 //!
 //! The gateway answers the pings of its clients itself, so a client cannot notice that the member behind its stream is
-//! gone. The watchdog asks a member only while it has such streams.
+//! gone. The pages of lists count as such streams too. The watchdog asks a member only while it has any.
 
 use std::{sync::Arc, time::Duration};
 
